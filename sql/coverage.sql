@@ -35,8 +35,7 @@
 --   former      relations that have left the outbox, but whose events the slot may still hold. Each is
 --               {oid, table, until, xid}, with the WAL position and the next transaction ID when it was found missing.
 --   tables      the life cycle of each outbox table, by its configured name. This file records when the relay stops reading
---               a table and when it resumes, because that relay may belong to an earlier release. The binary writes the
---               other members. An entry may have:
+--               a table and when it resumes. The binary writes the other members. An entry may have:
 --     state          "added" if init lists the table and no relay's configuration has yet, "active" once one has, and
 --                    "removed" if the latest init did not list it
 --     route          {exchange, routing_key}, for a relay whose configuration does not list the table
@@ -48,7 +47,6 @@
 --     root           the OID of a table that is not read, which identifies it after a rename
 --     is_written     true once a table that is not read is known to have had a row
 --   mapping     a hash of the settings with which the latest relay builds messages
---   added       used only by release 0.6, in place of "tables"
 --   without_snapshot  the slot's restart_lsn when a gap was last recorded because decoding lacked its snapshot
 --
 -- postrider.relay.gap_details is an array of gaps, and the columns gap_from and gap_to span all of them. A gap has:
@@ -827,7 +825,7 @@ comment on function postrider.store_gaps is
 --   growing_gaps  the gaps of tables that init has added but neither the relay nor the list has. They have no end, and are
 --              stored when the table is read again or removed.
 --   tables     the life cycles, without those of listed tables that the relay reads as usual
---   former, mapping, added  as in the record
+--   former, mapping  as in the record
 --   relations  {oid, root, table, name, problem} for each observed relation; root is true for an outbox table
 --   children   the names of inheritance children that are not outbox tables
 --   other_exclusions  if the publication's EXCEPT list has an outbox table, the names of the other tables in that list
@@ -844,8 +842,6 @@ declare
     findings record;
     outcome record;
 begin
-    -- The first read and the first write of postrider.relay must stay in this function. Earlier releases explain a missing
-    -- privilege only if the error comes from a function that they know.
     select slot, source, coverage, postrider.recorded_gaps(slot) as gaps,
         coalesce(confirmed_xid::text::bigint, 0) as checkpoint_xid,
         case when source <> 'polling' then coalesce(publication_name,
@@ -1159,11 +1155,6 @@ begin
                 where value ? 'unread_from' and value ->> 'state' <> 'removed' and not observed.resumed ? key offset 0) e,
             jsonb_array_elements(postrider.unread_gaps(e.key, e.value, (e.value ->> 'unread_from')::bigint)) g;
     end if;
-    -- Earlier releases know only "gaps". They would send a growing gap's rows with any recovery, and never start one by
-    -- themselves while it is open. They therefore see it only while the slot is being read and there is nothing to recover.
-    if gaps = '[]' and growing_gaps <> '[]' and postrider.has_active_reader(relay.slot) then
-        select jsonb_agg(g || '{"is_growing": true}') into gaps from jsonb_array_elements(growing_gaps) g;
-    end if;
 
     return jsonb_build_object(
         'source', relay.source,
@@ -1174,7 +1165,6 @@ begin
         'tables', (select coalesce(jsonb_object_agg(key, value), '{}') from jsonb_each(outcome.life_cycles)
             where value ->> 'state' <> 'active' or value ? 'unread_from' or key <> all (observed.tables)),
         'mapping', relay.coverage -> 'mapping',
-        'added', coalesce(relay.coverage -> 'added', '{}'),
         'gaps', postrider.named_gaps(gaps),
         'growing_gaps', postrider.named_gaps(growing_gaps),
         'relations', (select coalesce(jsonb_agg(jsonb_build_object('oid', key::bigint, 'root', value ->> 'root' = key,
@@ -1274,8 +1264,8 @@ comment on function postrider.keep_leased_names is
 
 -- Stored positions and delivered rows
 
--- The value changes with the cluster, when the slot is recorded again, and when a relay of an earlier release starts. Those
--- releases do not know postrider.acknowledgement, but they all change delivered_lsn.
+-- The value changes with the cluster, when the slot is recorded again, and with delivered_lsn. It is stored with each
+-- position, so a change of this formula would invalidate them all.
 create or replace function postrider.position_origin(slot_name text) returns text
 language plpgsql stable set search_path = pg_catalog, pg_temp as $$
 begin
@@ -1308,8 +1298,7 @@ begin
     if not has_table_privilege(coalesce(nullif(current_setting('role'), 'none'), session_user), 'postrider.relay', 'update') then
         raise insufficient_privilege using message = 'permission denied for table relay';
     end if;
-    -- Earlier releases would take acknowledged_lsn for the slot's limit. One of release 0.1 starts by setting
-    -- delivered_lsn to the slot's position, which must therefore be another value.
+    -- The first position also goes to delivered_lsn. One that is left in acknowledged_lsn would take precedence, and is removed.
     update postrider.relay set acknowledged_lsn = null, delivered_lsn = delivered - 1
     where slot = slot_name and (acknowledged_lsn is not null or postrider.stored_position(slot_name) is null);
     -- This is one statement, so that it cannot delete a higher position that it has not seen.

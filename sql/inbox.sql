@@ -386,7 +386,7 @@ begin
         else
             update postrider.inbox i
                 set status = 'completed', completed_at = clock_timestamp(), attempts = i.attempts + 1,
-                    content_sha256 = hash, outcome = null
+                    content_sha256 = hash, outcome = null, last_error = null
                 where i.consumer = inbox_claim.consumer and i.source = inbox_claim.source
                 and i.message_id = inbox_claim.message_id and i.status in ('received', 'failed');
         end if;
@@ -778,7 +778,8 @@ begin
     update postrider.inbox i
         set status = 'completed', lease_until = null,
             completed_at = coalesce(i.completed_at, clock_timestamp()),
-            outcome = case i.status when 'completed' then i.outcome else inbox_complete.outcome end
+            outcome = case i.status when 'completed' then i.outcome else inbox_complete.outcome end,
+            last_error = case i.status when 'completed' then i.last_error end
         where i.consumer = inbox_complete.consumer and i.source = inbox_complete.source
         and i.message_id = inbox_complete.message_id
         and i.status in ('processing', 'completed') and i.fence = inbox_complete.fence;
@@ -1001,7 +1002,7 @@ grant execute on function postrider.inbox_prune to postrider_consumer;
 
 -- Raise the version in each release that changes this file or inbox_deferred.sql.
 create or replace function postrider.inbox_schema_version()
-returns integer language sql immutable set search_path = pg_catalog, pg_temp as $$ select 11 $$;
+returns integer language sql immutable set search_path = pg_catalog, pg_temp as $$ select 12 $$;
 comment on function postrider.inbox_schema_version is 'Returns the version of the inbox''s objects.';
 revoke execute on function postrider.inbox_schema_version from public;
 grant execute on function postrider.inbox_schema_version to postrider_consumer;

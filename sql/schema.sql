@@ -149,11 +149,11 @@ create table if not exists postrider.relay (
     --   given_up     true: `init --existing skip` has given up the ranges that do not say whether they were
     --   dropped_receipts  true: receipts were deleted although their rows were not marked
     skipped           jsonb,
-    resume            jsonb,                -- used only by release 0.3, in place of postrider.acknowledgement
+    resume            jsonb,                -- unused; release 0.3 stored its position here
     existing_positions int8multirange,      -- with polling, the positions of the events of the last backfill
     written_at        timestamptz,          -- set only by stamp_relay, to recognize a row that was copied from another server
     last_decision     bigint,               -- the id of the last request that postrider.decide has applied
-    -- How far the relay has followed those requests. Only the active relay writes it, and one before release 0.4 does not:
+    -- How far the relay has followed those requests. Only the active relay writes it:
     --   session      the value of postrider.active_session for that relay
     --   id           the last request that it has seen
     --   unsettled    the requests up to that one that still have an event at the broker
@@ -781,7 +781,7 @@ declare
 begin
     select t.name, t.old_states::text[], t.new_state, t.verb, relay_name as relay, source_end as before,
         null::jsonb as seen,    -- the relay's decisions_seen
-        null::text as session   -- the session that has the slot or the lease, if any
+        null::text as session   -- the relay's session, if it may have loaded a row
     into decision
     from (values
         ('retry',   '{parked, scheduled}',                    'released',  'retry'),
@@ -806,12 +806,10 @@ begin
         select r.decisions_seen into decision.seen from postrider.relay r where r.slot = relay_name for update;
         exit when found;
     end loop;
-    decision.session := postrider.active_session(relay_name);
-
-    -- Since release 0.4, a relay writes its session to decisions_seen before it loads a row.
-    if decision.session is not null and decision.session is distinct from decision.seen ->> 'session' then
-        select * into requests, changed from postrider.decide_for_old_relay(decision, aggregates, commit_lsns, indexes);
-        return;
+    -- A relay writes its session to decisions_seen, under that lock, before it loads a row. One that is still starting
+    -- therefore finds the rows as this decision leaves them.
+    if postrider.active_session(relay_name) = decision.seen ->> 'session' then
+        decision.session := decision.seen ->> 'session';
     end if;
 
     for part in select * from postrider.split_decision(aggregates, commit_lsns, indexes) loop
@@ -826,6 +824,12 @@ begin
     update postrider.relay r set last_decision = request where r.slot = relay_name;
 end
 $$;
+
+-- Up to version 14, the function had another helper.
+if exists (select from pg_proc where pronamespace = to_regnamespace('postrider') and proname = 'decide_for_old_relay') then
+    step := 'function postrider.decide';
+    drop function postrider.decide_for_old_relay;
+end if;
 comment on function postrider.decide is
     'Internal: applies an operator''s decision to the stored events of one relay. Use the postrider commands.';
 
@@ -906,7 +910,7 @@ $$;
 comment on function postrider.change_states is
     'Internal: gives the rows of a decision their new state, and returns their number.';
 
--- "applied" is the number of rows that were changed. If it is null, the request asks the relay to change them.
+-- "applied" is the number of rows that were changed. Its presence tells the relay that it need not change any itself.
 create or replace function postrider.announce_decision(decision record, part record, request bigint, sender text, applied bigint)
 returns void language plpgsql set search_path = pg_catalog, pg_temp as $$
 begin
@@ -922,34 +926,9 @@ end
 $$;
 comment on function postrider.announce_decision is 'Internal: writes the request through which the relay learns of a decision.';
 
--- A relay before release 0.4 does not expect its rows to change, and executes every request itself. A retry, park or discard
--- is therefore only submitted, and "changed" is null. Such a relay has no request for a cancellation or an erasure, so those
--- change the rows here and reach it as a discard.
-create or replace function postrider.decide_for_old_relay(decision record, aggregates bytea[], commit_lsns pg_lsn[],
-    indexes bigint[], out requests bigint[], out changed bigint)
-language plpgsql set search_path = pg_catalog, pg_temp as $$
-declare
-    part record;
-    request bigint;
-    sender text;
-begin
-    requests := '{}';
-    for part in select * from postrider.split_decision(aggregates, commit_lsns, indexes) loop
-        request := nextval(pg_get_serial_sequence('postrider.command', 'id'));
-        sender := postrider.possible_sender(decision, part);
-        if decision.name in ('cancel', 'erase') then
-            changed := coalesce(changed, 0) + postrider.change_states(decision, part, request);
-        end if;
-        perform postrider.announce_decision(decision, part, request, sender, applied => null);
-        requests := requests || request;
-    end loop;
-end
-$$;
-comment on function postrider.decide_for_old_relay is 'Internal: does the work of decide while a relay before release 0.4 is active.';
-
 -- Privileges on the tables control access, even where EXECUTE is not granted by default.
 grant execute on function postrider.split_decision, postrider.possible_sender, postrider.change_states,
-    postrider.announce_decision, postrider.decide_for_old_relay to public;
+    postrider.announce_decision to public;
 
 -- `postrider erase` calls this function. An undelivered row becomes discarded. The row itself stays, so that the event is
 -- not sent if the slot resends it.
@@ -984,13 +963,13 @@ revoke execute on function postrider.erase from public;
 -- The caller waits for the "sender" as it does after postrider.decide. If the broker has confirmed some of the events
 -- meanwhile, decisions_seen then has their number in "delivered", under the request's id.
 --
--- The result is false if the relay ignores erasures, because it is older than release 0.4 or may not read the requests. A
--- relay that follows them says so in decisions_seen, and one that has never run is assumed to.
+-- The result is false if the relay ignores erasures, because it may not read the requests. Each session says so in
+-- decisions_seen, and a relay that has said nothing is assumed to follow them.
 create or replace function postrider.erase_unstored(relay_name text, ids text[], aggregates bytea[]) returns boolean
 language plpgsql security definer set search_path = pg_catalog, pg_temp as $$
 declare
     relay postrider.relay;
-    active text;
+    sender text;
     is_followed boolean;
     request bigint;
 begin
@@ -1002,18 +981,17 @@ begin
     if relay.slot is null then
         return true;
     end if;
-    active := postrider.active_session(relay_name);
-    is_followed := case
-        when active is not null then relay.decisions_seen @> jsonb_build_object('session', active, 'erasures', true)
-        when relay.decisions_seen is not null then relay.decisions_seen @> '{"erasures": true}'
-        when relay.source = 'polling' then relay.timeline = 0
-        else relay.watermark = relay.slot_lsn and relay.acknowledged_lsn is null end is true;
+    is_followed := coalesce(relay.decisions_seen @> '{"erasures": true}', true);
+    -- A relay that has yet to record its session has no event in memory.
+    if is_followed and postrider.active_session(relay_name) = relay.decisions_seen ->> 'session' then
+        sender := relay.decisions_seen ->> 'session';
+    end if;
 
     insert into postrider.command (verb, argument)
     values ('discard', jsonb_strip_nulls(jsonb_build_object(
         'slot', relay_name,
         'applied', 0,
-        'sender', case when is_followed then active end,
+        'sender', sender,
         'erasure', jsonb_build_object(
             'ids', coalesce(ids, '{}'),
             'aggregates', array(select encode(k, 'hex') from unnest(aggregates) k)) || case
@@ -1074,7 +1052,7 @@ $$;
 comment on function postrider.emitted() is 'Returns the events in postrider.outbox, for an application''s tests.';
 
 -- Raise the version in each release that changes a file other than those of the inbox.
-create or replace function postrider.schema_version() returns integer language sql immutable as $$ select 14 $$;
+create or replace function postrider.schema_version() returns integer language sql immutable as $$ select 15 $$;
 comment on function postrider.schema_version() is
     'Returns the version of the objects in this schema, except those of the inbox.';
 

@@ -27,7 +27,6 @@ use crate::LIMIT;
 use crate::oracle::Truth;
 use broker::{Broker, with_timeout};
 
-pub use crate::compat::consumer::*;
 pub use crate::delivery::{Delivery, Position, Properties, Value};
 pub use publish::{Message, Publisher, publish};
 pub use queue::{Queue, QueueKind};

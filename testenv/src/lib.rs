@@ -17,7 +17,6 @@
 //! | [`tls`], [`logins`] | Certificates and the authentication test matrix |
 //! | [`tools`] | Chromium, Prometheus, pgbouncer and Debezium |
 
-mod compat;
 pub mod consumer;
 mod delivery;
 pub mod link;
@@ -49,7 +48,6 @@ pub use tools::{browser, debezium, pooler, prometheus};
 
 pub use browser::Browser;
 pub use cluster::Cluster;
-pub use compat::{rig, rig::*};
 pub use ctl::Ctl;
 pub use debezium::Debezium;
 pub use frame::{Direction, Frame, Protocol};

@@ -21,7 +21,6 @@ use tokio_postgres::types::PgLsn;
 
 use crate::delivery::Delivery;
 
-pub use crate::compat::oracle::*;
 pub use commits::{Commit, Commits};
 pub(crate) use poller::polled_slots;
 pub use quarantine::{Quarantine, QuarantineRow, State};

@@ -70,9 +70,9 @@ pub enum Task {
     Tidy,
     /// Build the manual with mdBook and check its links
     Book,
-    /// Check that the library crates still offer the API of the latest release
+    /// Check that postrider-inbox still offers the API of the latest release
     Semver,
-    /// Run the latest release's own tests and examples against today's consumer libraries
+    /// Run the examples of the latest release's manual against today's libraries
     Compat(CompatArgs),
     /// Run `postrider slot` from this checkout
     #[command(disable_help_flag = true)]

@@ -24,15 +24,12 @@ use futures_util::{AsyncRead, AsyncWrite};
 use lapin::tcp::{AsyncTcpStream, OwnedTLSConfig};
 use lapin::uri::{AMQPScheme, AMQPUri};
 use lapin::{Connection, ConnectionProperties};
-use postrider_credentials::internal::Keepalive;
+use postrider_credentials::Keepalive;
 
 pub use copy::copy_properties;
-pub use properties::NOT_UTF8;
-#[doc(hidden)]
-pub use properties::{DEPTH_MAX, describe_alteration};
+pub use properties::{DEPTH_MAX, NOT_UTF8, describe_alteration};
 use runtime::FilterReactor;
 use stream::Utf8Stream;
-#[doc(hidden)]
 pub use version::with_server_version;
 
 /// Connects to `url` like [`Connection::connect_with_config`], with the UTF-8 filter and TCP keepalives.

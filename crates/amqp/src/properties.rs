@@ -30,14 +30,12 @@ const PROPERTIES: [(&str, u8); 14] = [
 ];
 
 /// How many levels of tables and arrays a header may have. lapin's parser is recursive, and overflows its stack at a few hundred.
-#[doc(hidden)]
 pub const DEPTH_MAX: u8 = 100;
 
 /// Begins the part of the [`NOT_UTF8`] header that names the headers with more than [`DEPTH_MAX`] levels.
 const TOO_DEEP: &str = "too deep: ";
 
 /// Turns the value of the [`NOT_UTF8`] header into the text of an error.
-#[doc(hidden)]
 pub fn describe_alteration(annotation: &str) -> String {
     if annotation.starts_with(TOO_DEEP) {
         annotation.to_owned()

@@ -40,12 +40,10 @@ mod tests {
 
     #[test]
     fn a_file_may_have_the_size_of_the_limit_but_no_more() {
-        let path = std::env::temp_dir().join(format!("postrider-large-{}", std::process::id()));
-        let file = File::create(&path).expect("create the file");
-        file.set_len(LIMIT_MIB << 20).expect("extend the file");
-        assert!(read_text(&path).is_ok());
-        file.set_len((LIMIT_MIB << 20) + 1).expect("extend the file");
-        assert_eq!(read_text(&path).map_err(|error| error.kind()), Err(ErrorKind::FileTooLarge));
-        std::fs::remove_file(&path).expect("remove the file");
+        let file = tempfile::NamedTempFile::new().expect("create a file");
+        file.as_file().set_len(LIMIT_MIB << 20).expect("extend the file");
+        assert!(read_text(file.path()).is_ok());
+        file.as_file().set_len((LIMIT_MIB << 20) + 1).expect("extend the file");
+        assert_eq!(read_text(file.path()).map_err(|error| error.kind()), Err(ErrorKind::FileTooLarge));
     }
 }

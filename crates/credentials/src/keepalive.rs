@@ -13,7 +13,6 @@ use crate::libpq::Settings;
 
 /// The keepalive options of a socket. `None` selects the operating system's value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Keepalive {
     /// Whether probes are sent at all.
     pub enabled: bool,

@@ -17,16 +17,11 @@ mod verifier;
 
 use std::path::Path;
 
+pub use file::read_text;
+pub use keepalive::{Keepalive, limit_unsent_bytes};
 pub use password::Password;
 pub use tls::{Roots, Trust, client_config};
-
-/// This module is for use by Postrider's other crates. Its items can change in any release.
-#[doc(hidden)]
-pub mod internal {
-    pub use crate::file::read_text;
-    pub use crate::keepalive::{Keepalive, limit_unsent_bytes};
-    pub use crate::unsupported::advice_for;
-}
+pub use unsupported::advice_for;
 
 /// What a file is for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -15,8 +15,8 @@ pub enum Password {
 }
 
 impl Password {
-    /// Returns the password, without a file's byte order mark and final newline. Blocks while reading the
-    /// file.
+    /// Returns the password, without a file's byte order mark, final newline and trailing blank lines. Blocks while
+    /// reading the file.
     pub fn read(&self) -> Result<String, Unusable> {
         let path = match self {
             Password::Known(password) => return Ok(password.clone()),
@@ -25,7 +25,9 @@ impl Password {
         let text =
             crate::file::read_text(path).map_err(|error| Unusable::new(Purpose::Password, path, &error))?;
         let text = text.strip_prefix('\u{FEFF}').unwrap_or(&text);
-        Ok(text.strip_suffix("\r\n").or(text.strip_suffix('\n')).unwrap_or(text).to_owned())
+        // Spaces at the end of the last line belong to the password.
+        let (visible, blank) = text.split_at(text.trim_end().len());
+        Ok(visible.to_owned() + blank.split(['\r', '\n']).next().unwrap_or_default())
     }
 }
 
@@ -44,13 +46,16 @@ mod tests {
 
     #[test]
     fn a_file_is_read_each_time() {
-        let path = std::env::temp_dir().join(format!("postrider-password-{}", std::process::id()));
-        let password = Password::File(path.clone());
+        let path = tempfile::NamedTempFile::new().expect("create a file").into_temp_path();
+        let password = Password::File(path.to_path_buf());
         for (text, expected) in [
             ("old", "old"),
             ("new\n", "new"),
             ("of windows\r\n", "of windows"),
-            ("two\n\n", "two\n"),
+            ("blank line\n\n", "blank line"),
+            ("blank lines\r\n \t\r\n\r\n", "blank lines"),
+            (" spaces \n\n", " spaces "),
+            ("two\nlines\n", "two\nlines"),
             ("", ""),
         ] {
             std::fs::write(&path, text).expect("write the file");

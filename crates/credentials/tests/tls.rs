@@ -1,6 +1,5 @@
 //! In-memory TLS handshakes for each `sslmode`.
 
-use std::path::PathBuf;
 use std::sync::Arc;
 
 use postrider_credentials::libpq::{Settings, TlsSettings};
@@ -15,25 +14,17 @@ use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 /// A temporary folder of PEM files, removed on drop.
-struct Files(PathBuf);
+struct Files(tempfile::TempDir);
 
 impl Files {
-    fn new(test: &str) -> Files {
-        let folder = std::env::temp_dir().join(format!("postrider-tls-{}-{test}", std::process::id()));
-        std::fs::create_dir(&folder).expect("a fresh folder");
-        Files(folder)
+    fn new() -> Files {
+        Files(tempfile::tempdir().expect("create a folder"))
     }
 
     fn write(&self, name: &str, text: &str) -> String {
-        let path = self.0.join(name);
+        let path = self.0.path().join(name);
         std::fs::write(&path, text).expect("write a file");
         path.display().to_string()
-    }
-}
-
-impl Drop for Files {
-    fn drop(&mut self) {
-        let _ = std::fs::remove_dir_all(&self.0);
     }
 }
 
@@ -104,7 +95,7 @@ fn settings(mode: &str, root: Option<&str>) -> TlsSettings {
 
 #[tokio::test]
 async fn each_mode_verifies_what_libpq_verifies() {
-    let files = Files::new("modes");
+    let files = Files::new();
     let (params, key, pem) = authority("authority");
     let root = files.write("root.crt", &pem);
     let other = files.write("other.crt", &authority("other").2);
@@ -130,7 +121,7 @@ async fn each_mode_verifies_what_libpq_verifies() {
 /// The PostgreSQL manual's recipe, `openssl req -x509`, creates a certificate with `CA:TRUE`.
 #[tokio::test]
 async fn a_self_signed_certificate_is_trusted_only_if_it_is_a_root() {
-    let files = Files::new("itself");
+    let files = Files::new();
     let (_, key, pem) = authority("db.example");
     let root = files.write("root.crt", &pem);
     let twin = files.write("twin.crt", &authority("db.example").2);
@@ -148,7 +139,7 @@ async fn a_self_signed_certificate_is_trusted_only_if_it_is_a_root() {
 
 #[tokio::test]
 async fn the_client_certificate_is_presented() {
-    let files = Files::new("client");
+    let files = Files::new();
     let (params, key, pem) = authority("authority");
     let root = files.write("root.crt", &pem);
     let issuer = Issuer::new(params, key);
@@ -168,7 +159,7 @@ async fn the_client_certificate_is_presented() {
 
 #[tokio::test]
 async fn the_newest_valid_revocation_list_of_each_distribution_point_decides() {
-    let files = Files::new("revocation");
+    let files = Files::new();
     let (params, key, pem) = authority("authority");
     let (root, issuer) = (files.write("root.crt", &pem), Issuer::new(params, key));
     let (key, mut params) = (KeyPair::generate().expect("a key"), CertificateParams::default());
@@ -214,7 +205,7 @@ async fn the_newest_valid_revocation_list_of_each_distribution_point_decides() {
 
 #[tokio::test]
 async fn a_critical_policy_extension_matters_only_if_the_certificate_is_verified() {
-    let files = Files::new("policy");
+    let files = Files::new();
     let (params, key, pem) = authority("authority");
     let (root, issuer) = (files.write("root.crt", &pem), Issuer::new(params, key));
     // The extension certificatePolicies with the policy 1.2.3.

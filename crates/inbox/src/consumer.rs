@@ -25,7 +25,6 @@
 // | `broker` | The intake, its sessions and parking |
 mod assembly;
 mod broker;
-mod compat;
 pub(crate) mod database;
 #[cfg(test)]
 mod decisions;
@@ -50,7 +49,6 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 
 pub use broker::url::connect_broker;
-pub use compat::*;
 pub use database::connect::{Connect, Database};
 #[cfg(feature = "sqlx")]
 pub use database::driver::sqlx::HandleSqlx;

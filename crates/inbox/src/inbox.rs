@@ -1,6 +1,5 @@
 //! Claims a message inside the consumer's transaction, so that the claim and the work commit atomically.
 
-use std::sync::Once;
 use std::time::{Duration, SystemTime};
 
 use sha2::{Digest as _, Sha256};
@@ -120,18 +119,8 @@ pub(crate) fn storable_texts(error: &str) -> [String; 2] {
 
 /// Whether a failure can be recorded although setting the baseline has failed with this SQLSTATE.
 pub(crate) fn can_skip_baseline(sqlstate: &str) -> bool {
-    static WARNING: Once = Once::new();
-    let is_missing = sqlstate == "42883";
-    if is_missing {
-        WARNING.call_once(|| {
-            tracing::warn!(
-                "a failed message can become stale if it is the first of its aggregate, because the inbox is too \
-                 old: run `postrider init --inbox`"
-            );
-        });
-    }
     // An id or an aggregate that the database cannot represent can never be claimed, so it needs no baseline.
-    is_missing || matches!(sqlstate, "22021" | "22P05")
+    matches!(sqlstate, "22021" | "22P05")
 }
 
 /// A message's failure history.

@@ -1,10 +1,8 @@
 //! The crate's errors, grouped by how the caller reacts.
 
-mod condition;
-
 use std::fmt;
 
-pub(crate) use condition::{Condition, SqlState};
+use tokio_postgres::error::SqlState;
 
 /// Precedes each step of a fix in the text of an error.
 pub(crate) const FIX_PREFIX: &str = "\n  cure: ";
@@ -22,18 +20,51 @@ pub enum Error {
         pid: Option<i32>,
     },
     /// The server is unreachable, starting or overloaded. Retry with backoff.
-    #[error("{0}")]
-    Outage(String),
+    #[error(transparent)]
+    Outage(Outage),
+}
+
+/// A failure that may pass.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{message}")]
+pub struct Outage {
+    /// The operation and the cause.
+    pub message: String,
+    pub(crate) condition: Option<Condition>,
+}
+
+/// What callers tell outages apart by.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Condition {
+    /// The server has reported this error.
+    Server(SqlState),
+    /// The slot or the lease no longer belongs to this session.
+    SessionOver,
+    /// The walsender has failed with an internal error.
+    Decoding,
+}
+
+impl Outage {
+    pub(crate) fn is_too_many_connections(&self) -> bool {
+        self.condition == Some(Condition::Server(SqlState::TOO_MANY_CONNECTIONS))
+    }
+}
+
+impl<T: Into<String>> From<T> for Outage {
+    fn from(message: T) -> Self {
+        Self { message: message.into(), condition: None }
+    }
 }
 
 impl Error {
     /// An outage of the operation `what`.
-    pub(crate) fn outage(what: &str, cause: impl fmt::Display) -> Error {
-        Error::Outage(format!("{what}: {cause}"))
+    pub fn outage(what: &str, cause: impl fmt::Display) -> Error {
+        Error::Outage(format!("{what}: {cause}").into())
     }
 
     /// Lets `edit` refine the advice of a privilege error. Other errors are returned unchanged.
-    pub(crate) fn if_denied(mut self, edit: impl FnOnce(&mut FatalProblem)) -> Error {
+    #[must_use]
+    pub fn if_denied(mut self, edit: impl FnOnce(&mut FatalProblem)) -> Error {
         if let Error::Stop(problem) = &mut self
             && problem.reason == Reason::Rights
         {
@@ -44,7 +75,8 @@ impl Error {
 
     /// Like [`Self::if_denied`], but only if the server's message names one of these objects. Another privilege may be
     /// missing instead, such as that for a function in a constraint.
-    pub(crate) fn if_denied_on(self, objects: &[&str], edit: impl FnOnce(&mut FatalProblem)) -> Error {
+    #[must_use]
+    pub fn if_denied_on(self, objects: &[&str], edit: impl FnOnce(&mut FatalProblem)) -> Error {
         self.if_denied(|problem| {
             let message = problem.what.split_once(": ").map_or("", |(_, message)| message);
             if !is_row_security_error(message) && objects.iter().any(|name| mentions(message, name)) {
@@ -54,25 +86,41 @@ impl Error {
     }
 
     /// The description of the error, and the steps of its fix.
-    #[doc(hidden)]
     pub fn description_and_fix(&self) -> (String, Vec<String>) {
         let text = self.to_string();
         let mut parts = text.split(FIX_PREFIX).map(str::to_owned);
         (parts.next().unwrap_or_default(), parts.collect())
     }
 
-    /// An outage that callers can recognize by its `condition`.
-    pub(crate) fn with_condition(condition: Condition, message: impl fmt::Display) -> Error {
-        Error::Outage(condition.attach_to(message))
+    /// An outage that the server has reported with this SQLSTATE.
+    pub(crate) fn reported(message: impl fmt::Display, code: &str) -> Error {
+        Error::with_condition(
+            Condition::Server(SqlState::from_code(code)),
+            format!("{message} (SQLSTATE {code})"),
+        )
     }
 
-    fn condition(&self) -> Option<Condition> {
-        let Error::Outage(text) = self else { return None };
-        Condition::of(text)
+    /// An outage for which [`Self::is_session_over`] holds.
+    pub(crate) fn session_over(cause: impl fmt::Display) -> Error {
+        Error::with_condition(Condition::SessionOver, format!("the server has ended our session: {cause}"))
+    }
+
+    /// An outage for which [`Self::is_decoding_failure`] holds.
+    pub(crate) fn decoding_failure(cause: impl fmt::Display) -> Error {
+        Error::with_condition(Condition::Decoding, format!("decode the WAL: {cause}"))
+    }
+
+    fn with_condition(condition: Condition, message: String) -> Error {
+        Error::Outage(Outage { message, condition: Some(condition) })
+    }
+
+    fn condition(&self) -> Option<&Condition> {
+        let Error::Outage(outage) = self else { return None };
+        outage.condition.as_ref()
     }
 
     /// The SQLSTATE of an outage that the server reported.
-    fn sqlstate(&self) -> Option<SqlState> {
+    fn sqlstate(&self) -> Option<&SqlState> {
         let Condition::Server(code) = self.condition()? else { return None };
         Some(code)
     }
@@ -80,7 +128,7 @@ impl Error {
     /// Whether the server rejected a parameter value (SQLSTATE class 22), so that other values may still
     /// work.
     pub fn is_about_a_value(&self) -> bool {
-        self.sqlstate().is_some_and(SqlState::is_data_exception)
+        self.sqlstate().is_some_and(|state| state.code().starts_with("22"))
     }
 
     /// Whether the server reported that it is shutting down (SQLSTATE 57P01, 57P02 or 57P03).
@@ -90,44 +138,52 @@ impl Error {
     pub fn is_shutdown(&self) -> bool {
         matches!(
             self.sqlstate(),
-            Some(SqlState::ADMIN_SHUTDOWN | SqlState::CRASH_SHUTDOWN | SqlState::CANNOT_CONNECT_NOW)
+            Some(&SqlState::ADMIN_SHUTDOWN | &SqlState::CRASH_SHUTDOWN | &SqlState::CANNOT_CONNECT_NOW)
         )
     }
 
     /// Whether the cause is a lock timeout, a deadlock or a serialization failure, so that a retry may succeed.
-    pub(crate) fn is_conflict(&self) -> bool {
-        self.sqlstate() == Some(SqlState::LOCK_NOT_AVAILABLE) || self.is_transaction_rollback()
+    pub fn is_conflict(&self) -> bool {
+        self.sqlstate() == Some(&SqlState::LOCK_NOT_AVAILABLE) || self.is_transaction_rollback()
     }
 
     /// Whether the server rolled the transaction back in favor of another, after a deadlock or a serialization failure.
     pub(crate) fn is_transaction_rollback(&self) -> bool {
-        matches!(self.sqlstate(), Some(SqlState::DEADLOCK_DETECTED | SqlState::SERIALIZATION_FAILURE))
+        matches!(
+            self.sqlstate(),
+            Some(&SqlState::T_R_DEADLOCK_DETECTED | &SqlState::T_R_SERIALIZATION_FAILURE)
+        )
     }
 
     /// Whether the server or a limit of the role or database has refused another connection.
-    pub(crate) fn is_too_many_connections(&self) -> bool {
-        self.sqlstate() == Some(SqlState::TOO_MANY_CONNECTIONS)
+    pub fn is_too_many_connections(&self) -> bool {
+        matches!(self, Error::Outage(outage) if outage.is_too_many_connections())
     }
 
     /// Whether a timeout or an administrator has cancelled the statement.
-    pub(crate) fn is_cancelled(&self) -> bool {
-        self.sqlstate() == Some(SqlState::QUERY_CANCELED)
+    pub fn is_cancelled(&self) -> bool {
+        self.sqlstate() == Some(&SqlState::QUERY_CANCELED)
     }
 
     /// Whether the statement was ignored because an earlier one has aborted the transaction.
     pub(crate) fn is_in_failed_transaction(&self) -> bool {
-        self.sqlstate() == Some(SqlState::IN_FAILED_SQL_TRANSACTION)
+        self.sqlstate() == Some(&SqlState::IN_FAILED_SQL_TRANSACTION)
+    }
+
+    /// Whether the statement has named a function, or a table or column of Postrider's, that does not exist.
+    pub(crate) fn is_missing_object(&self) -> bool {
+        matches!(self, Self::Stop(problem) if problem.reason == Reason::NoSchema)
+            || self.sqlstate() == Some(&SqlState::UNDEFINED_FUNCTION)
     }
 
     /// Whether the server has ended the replication session, although the stream has not noticed yet.
     pub fn is_session_over(&self) -> bool {
-        self.condition() == Some(Condition::SessionOver)
+        self.condition() == Some(&Condition::SessionOver)
     }
 
     /// Whether the walsender has failed with an internal error.
-    #[doc(hidden)]
     pub fn is_decoding_failure(&self) -> bool {
-        self.condition() == Some(Condition::Decoding)
+        self.condition() == Some(&Condition::Decoding)
     }
 }
 
@@ -167,21 +223,24 @@ pub struct FatalProblem {
 
 impl FatalProblem {
     /// A problem without a fix.
-    pub(crate) fn new(reason: Reason, what: impl Into<String>, why: impl Into<String>) -> Self {
+    pub fn new(reason: Reason, what: impl Into<String>, why: impl Into<String>) -> Self {
         Self { reason, what: what.into(), why: why.into(), cure: Vec::new() }
     }
 
-    pub(crate) fn no_table(table: impl fmt::Display, why: impl Into<String>) -> Self {
+    /// A table does not exist.
+    pub fn no_table(table: impl fmt::Display, why: impl Into<String>) -> Self {
         Self::new(Reason::NoTable, format!("the table {table} does not exist"), why)
     }
 
     /// Appends one step to the fix.
-    pub(crate) fn fix(self, step: impl Into<String>) -> Self {
+    #[must_use]
+    pub fn fix(self, step: impl Into<String>) -> Self {
         self.fixes([step])
     }
 
     /// Appends any number of steps to the fix.
-    pub(crate) fn fixes(mut self, steps: impl IntoIterator<Item: Into<String>>) -> Self {
+    #[must_use]
+    pub fn fixes(mut self, steps: impl IntoIterator<Item: Into<String>>) -> Self {
         self.cure.extend(steps.into_iter().map(Into::into));
         self
     }
@@ -252,4 +311,16 @@ pub enum Reason {
     Pooler,
     /// The server cannot send an outbox row, because it has no UTF-8 form (22P05) or is too large (54000).
     Unsendable,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_condition_does_not_depend_on_the_message() {
+        let reported = Error::reported("the server has ended our session: x (SQLSTATE 57P01)", "55P03");
+        assert!(reported.is_conflict() && !reported.is_shutdown() && !reported.is_session_over());
+        assert!(!Error::outage("find the row", "x (SQLSTATE 55P03)").is_conflict());
+    }
 }

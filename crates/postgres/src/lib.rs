@@ -19,8 +19,7 @@
 //! | `setup` | `init`, slot management and switching the source |
 //! | `prune` | deleting old outbox and inbox rows |
 //! | `marking` | marking or deleting published rows, and the record of the rows that were left out |
-//! | `operator` | queries behind the operator commands |
-//! | `doctor` | diagnostics with suggested fixes |
+//! | `findings` | the checks that a relay shares with `doctor` |
 //!
 //! # Statements
 //!
@@ -29,42 +28,33 @@
 //! PostgreSQL cannot infer a parameter's type, so that the file can be pasted into psql with `\bind`. A statement of
 //! one or two lines can be a constant instead.
 //!
-//! A statement is assembled in Rust if it reads the application's tables, or if its text depends on the schema or on an
+//! A statement is assembled in Rust if it reads the application's tables, or if its text depends on an
 //! operator's filter. So are statements that share a long condition, and those that must reach the server as one
 //! message.
 //!
-//! The binary must also work on the schemas of earlier releases. If a statement does not, add a line such as `--
-//! Schema: 7 and later` or `-- Schema: 7 to 8`, with the numbers of `SchemaLevel`. `cargo xtask test statements::`
-//! prepares each file on every schema that it claims to support.
+//! A statement must work on every schema that `preflight::schema_version` supports. `cargo xtask test statements::`
+//! prepares each file on all of them.
 
-mod compat;
-mod connect;
-mod doctor;
+pub mod connect;
 mod error;
-mod marking;
-mod operator;
-mod outbox_table;
-mod preflight;
-mod prune;
-mod quarantine;
-mod setup;
-mod source;
-mod sql;
+pub mod findings;
+pub mod marking;
+pub mod outbox_table;
+pub mod preflight;
+pub mod prune;
+pub mod quarantine;
+pub mod setup;
+pub mod source;
+pub mod sql;
 
-pub use compat::*;
 pub use connect::admin::Admin;
 pub use connect::certificates::Certificates;
 pub use connect::server::Server;
 pub use connect::session_settings::{LEFT as LEFT_SETTINGS, pinned as pinned_settings};
-pub use doctor::{Finding, FindingCode, Severity};
-pub use error::{Error, FatalProblem, Reason};
-pub use operator::events::Payloads;
-pub use operator::filter::Filter;
-pub use operator::inbox_rows::{InboxFilter, InboxRecord, InboxRow};
-pub use operator::quarantine_view::{MessageRest, ParkedEvent, ParkedMessage, Totals, Undelivered};
-pub use operator::replay::ReplayPlan;
-pub use operator::requests::{EventResult, RequestProgress, ResultCount, SubmittedRequest};
-pub use operator::table_sample::{TableColumn, TableSample, TypeClass};
+pub use error::{Error, FatalProblem, Outage, Reason};
+pub use findings::{Finding, FindingCode, Severity};
+pub use marking::skipped::Skipped;
+pub use outbox_table::column_type::TypeClass;
 pub use postrider_credentials::libpq::UrlError;
 pub use preflight::cloud::Provider;
 pub use preflight::coverage::gap::{Gap, GapCause};
@@ -74,14 +64,20 @@ pub use preflight::inspect::{
 };
 pub use preflight::source_kind::Source;
 pub use preflight::standbys::StandbyFacts;
+pub use prune::Activity;
+pub use prune::cancellations::Remaining;
 pub use prune::delivered::DeliveredXid;
 pub use prune::inbox::Prunable;
 pub use prune::old_rows::Retention;
 pub use prune::outbox::Pruned;
 pub use quarantine::Quarantine;
+pub use quarantine::filter::Filter;
+pub use quarantine::rewrite::RebuiltMessage;
+pub use quarantine::view::{MessageRest, ParkedEvent, ParkedMessage, Totals, Undelivered};
+pub use setup::init::PublishedTables;
 pub use setup::plan::Planned;
 pub use setup::recover::{Recovery, SlotRepair};
-pub use setup::slot::{AdvanceTo, Slot};
+pub use setup::slot::{AdvanceTo, Slot, UnsentEvents};
 pub use source::backfill::selection::DeliveredBefore;
 pub use source::backfill::{Backfill, BackfillProgress, BackfillReader};
 pub use source::failover::{Continuity, DeliveredPosition, TimelineHistory};
@@ -92,53 +88,7 @@ pub use source::wal::progress::{Blocker, Progress};
 pub use source::wal::slot_stream::SlotStream;
 pub use source::wal::unsendable::UnsendableLock;
 pub use sql::checkpoint::Checkpoint;
+pub use sql::quote::literal;
 pub use sql::schema::{ROLES_SQL, SCHEMA_SQL, SQL_FILES};
-pub use sql::target::{NameError, RelayTarget, TableName, Uuids};
-
-/// This module is for use by Postrider's other crates. Its items can change in any release.
-#[doc(hidden)]
-pub mod internal {
-    pub use crate::doctor::rehearsal::{Feature, Rehearsal, Workload};
-    pub use crate::marking::skipped::Skipped;
-    pub use crate::operator::deferred;
-    pub use crate::operator::events::{EventFilter, OutboxRow};
-    pub use crate::operator::find::{FoundEvents, FoundRow, Outstanding, RowProof};
-    pub use crate::operator::replay::control::ReplaySupport;
-    pub use crate::operator::replay::{ReplayTo, RowLocation};
-    pub use crate::operator::requests::Withdrawal;
-    pub use crate::operator::scheduled::Cancellation;
-    pub use crate::operator::stored_events::StoredEvent;
-    pub use crate::prune::Activity;
-    pub use crate::prune::cancellations::Remaining;
-    pub use crate::quarantine::rewrite::RebuiltMessage;
-    pub use crate::setup::init::PublishedTables;
-    pub use crate::setup::slot::UnsentEvents;
-    pub use crate::sql::quote::literal;
-    pub use crate::sql::state::RowState;
-    pub use crate::sql::target::{FurtherMark, MarkValue, Marking};
-
-    pub mod preflight {
-        pub use crate::preflight::*;
-    }
-    pub mod source {
-        pub use crate::source::*;
-    }
-    pub mod quarantine {
-        pub use crate::quarantine::*;
-    }
-    pub mod setup {
-        pub use crate::setup::*;
-    }
-    pub mod prune {
-        pub use crate::prune::*;
-    }
-    pub mod marking {
-        pub use crate::marking::*;
-    }
-    pub mod operator {
-        pub use crate::operator::*;
-    }
-    pub mod doctor {
-        pub use crate::doctor::*;
-    }
-}
+pub use sql::state::RowState;
+pub use sql::target::{FurtherMark, MarkValue, Marking, NameError, RelayTarget, TableName, Uuids};

@@ -27,22 +27,21 @@ mod partitions;
 mod progress;
 mod queue;
 mod receipts;
-pub(crate) mod rehearsal;
-pub(crate) mod row;
+pub mod rehearsal;
+pub mod row;
 mod selection;
 mod session;
-pub(crate) mod skipped;
+pub mod skipped;
 mod stored_events;
 mod table;
 mod warnings;
 mod write;
 
-pub use inference::{REMEMBERED_MAX, mark_published};
 pub use left_out::{LeftOut, Purpose, give_up_left_out_rows};
 pub use marker::{Marker, Pass};
 pub use partitions::{Partitioning, check_partition_keys};
 pub use receipts::{
-    Unmarked, delete_orphaned_receipts, delete_unacknowledged_receipts, keeps_receipts, write_receipts,
+    Unmarked, delete_orphaned_receipts, delete_unacknowledged_receipts, require_receipts, write_receipts,
 };
 pub use selection::{
     check_no_unrouted_backfill, record_set_up, record_start_without_marks, record_unrouted_backfill,

@@ -1,6 +1,8 @@
 //! Describes an outbox table from the catalog, and builds SQL that reads it directly, for backfill, marking and replay.
 //! Expressions refer to the row as `o`.
 
+pub mod column_type;
+
 use postrider_relay::{Columns, EpochUnit, Role};
 
 use crate::connect::admin::{Admin, QUERY_TIMEOUT};
@@ -17,9 +19,10 @@ use crate::sql::target::{RelayTarget, TableName};
 /// `int8`, `int2`, `int4`, `float4`, `float8` and `numeric`.
 pub(crate) const NUMBERS: [u32; 6] = [20, 21, 23, 700, 701, 1700];
 
-pub(crate) const UUID: u32 = 2950;
+/// The OID of the type `uuid`.
+pub const UUID: u32 = 2950;
 /// `int8`, `int2` and `int4`.
-pub(crate) const INTEGERS: [u32; 3] = [20, 21, 23];
+pub const INTEGERS: [u32; 3] = [20, 21, 23];
 const BPCHAR: u32 = 1042;
 /// `date`, `timestamp` and `timestamptz`.
 pub(crate) const TIMES: [u32; 3] = [1082, 1114, 1184];
@@ -80,33 +83,37 @@ const DROP_FUNCTIONS: &str = "drop function if exists
 
 /// An outbox table.
 #[derive(Clone, Debug)]
-pub(crate) struct Outbox {
-    pub(crate) name: TableName,
-    pub(crate) oid: u32,
+pub struct Outbox {
+    /// The schema and the name of the table.
+    pub name: TableName,
+    /// The table's OID in `pg_class`.
+    pub oid: u32,
     /// The FROM item that reads the table's rows.
     from: String,
     /// The columns that a slot streams, in table order.
-    pub(crate) columns: Vec<Column>,
+    pub columns: Vec<Column>,
     /// The names of the columns that are declared NOT NULL.
     pub(crate) not_null: Vec<String>,
     sources: Columns,
     /// The value of `outbox.due`, if [`Self::with_due`] has set it.
-    due: String,
+    pub due: String,
     pub(crate) order: Evidence,
 }
 
+/// A column of an outbox table.
 #[derive(Clone, Debug)]
-pub(crate) struct Column {
-    pub(crate) name: String,
+pub struct Column {
+    /// The name, without quotes.
+    pub name: String,
     /// The type's OID. For a domain, the OID of its base type.
-    pub(crate) type_id: u32,
+    pub type_id: u32,
     /// Its `attnum`, which survives a change of its name or type.
-    pub(crate) number: i16,
+    pub number: i16,
 }
 
 impl Column {
     /// Returns an SQL reference to this column, qualified with the table alias `o`.
-    pub(crate) fn reference(&self) -> String {
+    pub fn reference(&self) -> String {
         format!("o.{}", double_quoted(&self.name))
     }
 
@@ -135,11 +142,7 @@ from base b join pg_type t on t.oid = b.type and t.typtype <> 'd'
 order by b.attnum";
 
 /// Describes those of the target's tables that exist. `sources` is the column mapping.
-pub(crate) async fn outboxes(
-    admin: &Admin,
-    target: &RelayTarget,
-    sources: &Columns,
-) -> Result<Vec<Outbox>, Error> {
+pub async fn outboxes(admin: &Admin, target: &RelayTarget, sources: &Columns) -> Result<Vec<Outbox>, Error> {
     let mut outboxes = Vec::new();
     for name in target.tables() {
         outboxes.extend(outbox(admin, name, sources).await?.map(|outbox| outbox.with_due(target)));
@@ -148,17 +151,13 @@ pub(crate) async fn outboxes(
 }
 
 /// Describes one table, if it exists. Fails if reading it would run code of another role.
-pub(crate) async fn outbox(
-    admin: &Admin,
-    name: &TableName,
-    sources: &Columns,
-) -> Result<Option<Outbox>, Error> {
+pub async fn outbox(admin: &Admin, name: &TableName, sources: &Columns) -> Result<Option<Outbox>, Error> {
     preflight::require_trusted_code(admin, name, Access::Select).await?;
     describe_outbox(admin, name, sources).await
 }
 
 /// Like [`outbox()`], for a caller that does not read the table.
-pub(crate) async fn describe_outbox(
+pub async fn describe_outbox(
     admin: &Admin,
     name: &TableName,
     sources: &Columns,
@@ -185,7 +184,7 @@ pub(crate) async fn describe_outbox(
 
 /// Creates [`FUNCTIONS`] only if `statement` uses them, because some databases revoke the TEMPORARY
 /// privilege.
-pub(crate) async fn create_helper_functions(admin: &Admin, what: &str, statement: &str) -> Result<(), Error> {
+pub async fn create_helper_functions(admin: &Admin, what: &str, statement: &str) -> Result<(), Error> {
     if !statement.contains("pg_temp.") {
         return Ok(());
     }
@@ -203,13 +202,13 @@ pub(crate) async fn create_helper_functions(admin: &Admin, what: &str, statement
 
 impl Outbox {
     /// An SQL expression for the time at which the row `o` was inserted, in microseconds, if the table records that.
-    pub(crate) fn inserted_us(&self) -> Option<String> {
+    pub fn inserted_us(&self) -> Option<String> {
         let (column, _) = self.order.serial.as_ref()?;
         (column == INSERT_ORDER).then(|| format!("o.{INSERT_ORDER}"))
     }
 
-    #[cfg(test)]
-    pub(crate) fn new(name: TableName, oid: u32, columns: Vec<Column>) -> Outbox {
+    /// Describes a table without asking the catalog.
+    pub fn new(name: TableName, oid: u32, columns: Vec<Column>) -> Outbox {
         Outbox {
             from: name.to_string(),
             name,
@@ -223,7 +222,7 @@ impl Outbox {
     }
 
     /// A FROM item with the rows that the slot sees: including partitions, excluding inheritance children.
-    pub(crate) fn from(&self) -> &str {
+    pub fn from(&self) -> &str {
         &self.from
     }
 
@@ -233,17 +232,18 @@ impl Outbox {
     }
 
     /// The names of the schema, the table and the columns, in the order of a Relation message.
-    pub(crate) fn names(&self) -> impl Iterator<Item = &str> {
+    pub fn names(&self) -> impl Iterator<Item = &str> {
         let columns = self.columns.iter().map(|column| &*column.name);
         [&*self.name.schema, &self.name.table].into_iter().chain(columns)
     }
 
     /// The type OIDs of the columns, as an SQL list.
-    pub(crate) fn type_ids(&self) -> String {
+    pub fn type_ids(&self) -> String {
         comma_list(self.columns.iter().map(|column| column.type_id))
     }
 
-    pub(crate) fn find_column(&self, name: &str) -> Option<&Column> {
+    /// The column with this name, if the table has it.
+    pub fn find_column(&self, name: &str) -> Option<&Column> {
         self.columns.iter().find(|column| column.name == name)
     }
 
@@ -252,12 +252,12 @@ impl Outbox {
     }
 
     /// The column mapped to `role`, if the table has it.
-    pub(crate) fn column(&self, role: Role) -> Option<String> {
+    pub fn column(&self, role: Role) -> Option<String> {
         self.mapped_column(role).map(Column::reference)
     }
 
     /// The event's timestamp, or `None` if the column is missing or a number without a unit. Needs [`FUNCTIONS`].
-    pub(crate) fn time(&self) -> Option<String> {
+    pub fn time(&self) -> Option<String> {
         if let (name, Some(unit)) = EpochUnit::split(&self.sources.occurred_at.column) {
             let column = self.find_column(name).filter(|column| NUMBERS.contains(&column.type_id))?;
             let seconds = format!("{}::numeric / {}", column.reference(), unit.per_second);
@@ -275,7 +275,7 @@ impl Outbox {
 
     /// Makes [`Self::due_time`] use the target's `outbox.due`.
     pub(crate) fn with_due(self, target: &RelayTarget) -> Outbox {
-        Outbox { due: target.due().to_owned(), ..self }
+        Outbox { due: target.due.clone(), ..self }
     }
 
     /// [`Self::inserted_us`] as a timestamp.
@@ -286,14 +286,14 @@ impl Outbox {
     }
 
     /// The commit time of the row `o`, which is NULL unless it is that of the insert. Returns `None` if no row has one.
-    pub(crate) fn insert_commit_time(&self) -> Option<String> {
+    pub fn insert_commit_time(&self) -> Option<String> {
         let CommitTimes { loaded, counted } = self.order.commit_times.as_ref()?;
         let (time, loaded, counted) = ("pg_xact_commit_timestamp(o.xmin)", literal(loaded), literal(counted));
         Some(format!("case when {time} > greatest({loaded}::timestamptz, {counted}) then {time} end"))
     }
 
     /// Like [`Self::written_time`], but prefers [`Self::insert_commit_time`] to the event's timestamp.
-    pub(crate) fn recorded_time(&self) -> String {
+    pub fn recorded_time(&self) -> String {
         format!(
             "coalesce({})",
             comma_list(self.insert_commit_time().into_iter().chain([self.written_time()]))
@@ -301,7 +301,7 @@ impl Outbox {
     }
 
     /// The time of the insert if the table records it, and otherwise the event's timestamp. Needs [`FUNCTIONS`].
-    pub(crate) fn written_time(&self) -> String {
+    pub fn written_time(&self) -> String {
         let inserted = self.inserted_time();
         let time = self.time().map(|time| format!("({time})::timestamptz"));
         format!(
@@ -312,7 +312,7 @@ impl Outbox {
 
     /// The row's due time, or `None` if the table has no due column. The expression is NULL for a row without a valid
     /// due time. A delay counts from [`Self::written_time`]. Needs [`FUNCTIONS`].
-    pub(crate) fn due_time(&self) -> Option<String> {
+    pub fn due_time(&self) -> Option<String> {
         let standard = (self.name == TableName::default_outbox() && self.due != "due_at").then_some("due_at");
         let one = |name: &str| {
             let (value, written) = (self.expression(name)?, self.written_time());
@@ -337,12 +337,12 @@ impl Outbox {
     }
 
     /// The id as `postrider.quarantine` stores it, or `None` if the table has no id. Needs [`FUNCTIONS`].
-    pub(crate) fn id_text(&self) -> Option<String> {
+    pub fn id_text(&self) -> Option<String> {
         self.part(Role::Id).map(|id| format!("nullif(format('%s', {id}), '')"))
     }
 
     /// A condition that holds if [`Self::id_text`] equals the SQL expression `text`. It can use the id's index.
-    pub(crate) fn has_id(&self, text: &str) -> String {
+    pub fn has_id(&self, text: &str) -> String {
         let (Some(id), Some(id_text)) = (self.part(Role::Id), self.id_text()) else {
             return "false".to_owned();
         };
@@ -382,7 +382,7 @@ impl Outbox {
     }
 
     /// Like [`Self::column`], but also resolves JSON paths and alternatives. Needs [`FUNCTIONS`].
-    pub(crate) fn part(&self, role: Role) -> Option<String> {
+    pub fn part(&self, role: Role) -> Option<String> {
         self.expression(&self.sources.get(role).column)
     }
 
@@ -405,7 +405,7 @@ impl Outbox {
     }
 
     /// [`Self::part`] with its configured default.
-    pub(crate) fn part_value(&self, role: Role) -> String {
+    pub fn part_value(&self, role: Role) -> String {
         self.or_default(role, self.part(role))
     }
 
@@ -420,13 +420,13 @@ impl Outbox {
 
     /// All columns as a text array. It uses each type's output function, as pgoutput does; a cast to text
     /// differs for some types. A composite value with NULL fields does not count as NULL.
-    pub(crate) fn cells(&self) -> String {
+    pub fn cells(&self) -> String {
         self.array("text", str::to_owned)
     }
 
     /// [`Self::cells`] as UTF-8 bytes. Text that cannot be converted keeps its original bytes. Needs
     /// [`FUNCTIONS`].
-    pub(crate) fn bytes(&self, encoding: Encoding) -> String {
+    pub fn bytes(&self, encoding: Encoding) -> String {
         self.array("bytea", |printed| match encoding {
             Encoding::Other => format!("pg_temp.postrider_utf8({printed})"),
             _ => encoding.bytes(printed),
@@ -434,7 +434,7 @@ impl Outbox {
     }
 
     /// The payload as bytes: `bytea` unchanged, and any other type in its text form.
-    pub(crate) fn payload(&self, encoding: Encoding) -> Option<String> {
+    pub fn payload(&self, encoding: Encoding) -> Option<String> {
         const BYTEA: u32 = 17;
         let column = self.mapped_column(Role::Payload)?;
         if column.type_id == BYTEA {

@@ -2,12 +2,12 @@
 //! pruned in [`crate::quarantine`].
 
 pub(crate) mod cancellations;
-pub(crate) mod delivered;
-pub(crate) mod inbox;
+pub mod delivered;
+pub mod inbox;
 pub(crate) mod old_rows;
-pub(crate) mod outbox;
+pub mod outbox;
 mod partitions;
-pub(crate) mod rehearsal;
+pub mod rehearsal;
 pub(crate) mod retry;
 
 use tokio_postgres::types::Type;
@@ -19,7 +19,7 @@ use crate::error::Error;
 use crate::sql::target::RelayTarget;
 
 pub use cancellations::{prune_cancellations, sweep_cancellations, sweep_timers};
-pub(crate) use delivered::own_limits;
+pub use delivered::own_limits;
 pub use delivered::{Limits, delivered_xid};
 pub use inbox::{inbox_prunable, prune_inbox};
 pub use outbox::outbox_prune;
@@ -32,7 +32,6 @@ const ACTIVITY: &str = include_str!("prune/activity.sql");
 ///
 /// The counts lag by some seconds, and can be reset or turned off. They may therefore postpone a task, but not prevent it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Activity {
     /// Updated outbox rows.
     pub outbox_updates: i64,

@@ -5,17 +5,21 @@
 //! `active_pid` is this relay's walsender or, with polling, unless this relay has the lease.
 
 mod begin;
-mod compat;
 mod decisions;
+pub mod filter;
 mod headers;
 mod index;
 mod more_messages;
 mod prune;
-pub(crate) mod rehearsal;
+mod read;
+pub mod rehearsal;
 mod retry;
 pub(crate) mod rewrite;
+pub mod spellings;
 mod store;
 mod text_encoding;
+mod unapplied;
+pub mod view;
 mod waiting;
 
 pub use waiting::due_times::check_due_times;
@@ -40,14 +44,13 @@ use crate::connect::server::Server;
 use crate::connect::sqlstate::{self, Operation, chain};
 use crate::error::Error;
 use crate::preflight::own_tables::blame_own_tables;
-use crate::preflight::schema_level::SchemaLevel;
 use crate::preflight::source_kind::Source;
 use crate::source::polling::lease::LeaseHolder;
 use crate::sql::position::{self, RowError};
 use crate::sql::target::RelayTarget;
 use text_encoding::TextEncoding;
 
-pub(crate) use waiting::{CANCELLED, EVENT_OR_REPLAY_CANCELLED, looks_like_due_time};
+pub use waiting::{CANCELLED, EVENT_OR_REPLAY_CANCELLED, looks_like_due_time};
 
 /// A dedicated connection for the quarantine tasks of one replication session.
 ///
@@ -62,9 +65,7 @@ pub struct Quarantine {
     lease: Option<LeaseHolder>,
     /// False if a transaction may have been left open.
     clean: bool,
-    /// Whether commands may change the rows while this session is active.
-    follows_decisions: bool,
-    /// Whether `postrider.relay` already says so.
+    /// Whether `postrider.relay` already says that commands may change the rows while this session is active.
     is_session_recorded: bool,
 }
 
@@ -84,7 +85,6 @@ impl Quarantine {
             walsender_pid,
             lease: None,
             clean: true,
-            follows_decisions: true,
             is_session_recorded: false,
         })
     }
@@ -100,7 +100,6 @@ impl Quarantine {
 
     /// Runs further tasks on behalf of this walsender, as after [`Self::connect`]. This also makes the connection usable after
     /// an error that satisfies [`Error::is_session_over`], because such a task has been rolled back.
-    #[doc(hidden)]
     pub fn continue_with(&mut self, walsender_pid: Option<i32>) {
         self.is_session_recorded &= self.walsender_pid == walsender_pid;
         self.walsender_pid = walsender_pid;
@@ -126,14 +125,14 @@ impl Quarantine {
             self.admin.end(what, "rollback").await?;
             result = self.attempt(task, what, SCAN_TIMEOUT, true).await;
         }
-        let (result, schema) = match result {
+        let result = match result {
             Err(error @ Error::Stop(_)) if self.lease.is_some() => {
                 self.admin.end(what, "rollback").await?;
                 return Err(blame_own_tables(&self.admin, error).await);
             }
             result => result?,
         };
-        (self.clean, self.is_session_recorded) = (true, schema >= SchemaLevel::DECISIONS);
+        (self.clean, self.is_session_recorded) = (true, true);
         Ok(result)
     }
 
@@ -144,20 +143,15 @@ impl Quarantine {
         what: &'static str,
         limit: Duration,
         row_by_row: bool,
-    ) -> Result<(TaskResult, SchemaLevel), Error> {
+    ) -> Result<TaskResult, Error> {
         let transfer = transfer_time(task);
         let limit = limit + transfer;
         let run = async {
             let transaction = self.begin(what, limit, IDLE_TIMEOUT + transfer, task).await?;
-            let schema = transaction.schema;
-            Ok((Transaction { row_by_row, ..transaction }.run(task).await?, schema))
+            Transaction { row_by_row, ..transaction }.run(task).await
         };
-        let timed_out = |_| Error::Outage(format!("{what}: no answer within {} s", limit.as_secs()));
+        let timed_out = |_| Error::Outage(format!("{what}: no answer within {} s", limit.as_secs()).into());
         timeout(limit, Box::pin(run)).await.map_err(timed_out)?
-    }
-
-    fn must_record_session(&self) -> bool {
-        self.follows_decisions && !self.is_session_recorded
     }
 }
 
@@ -178,7 +172,7 @@ const SCAN_TIMEOUT: Duration = Duration::from_secs(600);
 fn transfer_time(task: &Task) -> Duration {
     const BYTES_PER_MS: usize = 1 << 10;
     let bytes: usize = match task {
-        Task::Store(rows) => rows.iter().map(|row| row.draft.memory_bytes()).sum(),
+        Task::Store(rows) => rows.iter().map(|row| row.message.memory_bytes()).sum(),
         _ => 0,
     };
     Duration::from_millis((bytes / BYTES_PER_MS).try_into().unwrap_or(u64::MAX))
@@ -221,7 +215,6 @@ struct Transaction<'a> {
     row_by_row: bool,
     /// The slot's position. Transactions from here on are streamed again after a restart.
     confirmed: Lsn,
-    schema: SchemaLevel,
     /// Whether the quarantine table is unlogged.
     is_unlogged: bool,
     /// See [`TaskResult::last_decision`].
@@ -259,7 +252,7 @@ impl Transaction<'_> {
             Task::AutoRetry => self.auto_retry().await?,
             Task::Page { busy, busy_rows, rows, bytes } => self.page(busy, busy_rows, *rows, *bytes).await?,
             Task::Delivered(positions) => self.record_delivered(positions).await?,
-            Task::PutBack(row, cause) => self.park_again(row, *cause).await?,
+            Task::PutBack(row) => self.park_again(row).await?,
             Task::Prune { after, keep } => self.prune(*after, *keep).await?,
             Task::Read { units, rows, bytes } => self.read(units, *rows, *bytes).await?,
             Task::ReadDue { after, rows, bytes } => self.read_due(*after, *rows, *bytes).await?,
@@ -302,7 +295,7 @@ impl Transaction<'_> {
         // The relay keeps trying, so that one damaged row does not stop the events that need no stored row.
         let invalid = |e: RowError| {
             let fix = "if a row or a column in the schema postrider was changed with SQL, undo that change";
-            Error::Outage(format!("{}: a stored row is invalid: {}; {fix}", self.what, chain(&*e)))
+            Error::Outage(format!("{}: a stored row is invalid: {}; {fix}", self.what, chain(&*e)).into())
         };
         let (mut rows, mut decoded) = (pin!(rows), Vec::new());
         while let Some(row) = rows.try_next().await.map_err(|e| self.failed(&e))? {

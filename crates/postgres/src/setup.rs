@@ -1,7 +1,11 @@
 //! `postrider init` and `postrider slot`: creates and manages the database objects.
 
 mod apply;
+mod catalog;
+mod component;
 pub(crate) mod init;
+mod locks;
+mod object;
 pub mod own_poller;
 mod owners;
 pub(crate) mod plan;
@@ -17,7 +21,7 @@ pub use init::{
     published_tables, roles_plan_for,
 };
 pub use owners::mixed_owners;
-pub(crate) use plan::changed_objects;
+pub use plan::changed_objects;
 pub use polling::polling_plan;
 pub use recover::{dismiss_gaps, record_moved_slot, repair};
 pub use slot::{slot_advance, slot_create, slot_drop, slot_forget, slot_list};

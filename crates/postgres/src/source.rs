@@ -35,28 +35,30 @@
 //! - A walsender can run only one logical `START_REPLICATION`.
 //! - A small `Bytes` slice keeps its whole read buffer alive, so messages copy their data out of the frame.
 
-pub(crate) mod backfill;
+pub mod backfill;
+mod canary;
 pub(crate) mod failover;
 pub mod handover;
 mod peek;
 pub(crate) mod polling;
 mod proof;
 mod read_ahead;
-pub(crate) mod wal;
+pub mod wal;
 pub mod watch;
 
-pub(crate) use crate::outbox_table::{create_helper_functions, describe_outbox, outbox, outboxes};
+pub use crate::outbox_table::{create_helper_functions, describe_outbox, outbox, outboxes};
 pub use backfill::records::stored_backfill_rows;
 pub(crate) use backfill::selection::select_rows;
 pub(crate) use backfill::{backfill_slot, capture_rows, create_slot_with_backfill, delete_backfill};
 pub use backfill::{
     count_backfill, finish_backfill, has_started_backfill, is_backfill_order_approximate, measure_backfill,
 };
+pub use canary::emit_canary;
 pub use failover::{adopt_slot, assess_slot, lock_recovery, timeline_history, unlock_recovery};
 pub use polling::dropped_schema::{dropped_polling_schema, remove_polling_comments};
 pub use polling::lease::check_captured_numbers;
 pub(crate) use proof::created::note_creation;
-pub(crate) use proof::obstacle_to_recording;
+pub use proof::obstacle_to_recording;
 pub use proof::{SlotProof, prove_slot, record_skipped_events, require_no_repair};
 pub use wal::acknowledged::{next_xid, start_storing_positions, store_busy_position, store_position};
 pub(crate) use wal::create_slot::{create_slot, create_slot_sql};
@@ -64,7 +66,7 @@ pub use wal::diagnose::{UNDECODABLE_ADVICE, check_decodable};
 pub use wal::slot_stream::Replaced;
 pub use wal::streamed::definitions::{Obstacle, streaming_obstacle};
 pub use wal::streamed::statuses::have_transactions_ended;
-pub(crate) use wal::unsendable::check_not_blocked;
+pub use wal::unsendable::check_not_blocked;
 pub use wal::unsendable::{end_of_undecodable_wal, lock_slot, unlock_slot, unsendable_lock};
 pub use wal::walsender::Protocol;
 pub use wal::watchdog::is_walsender_busy;

@@ -1,38 +1,25 @@
 //! The `postrider` binary: parses the command line, loads the configuration and runs one command.
 //!
-//! `run` is the relay itself and `http` serves its state. `cli` declares the other commands, `commands`
-//! implements them and `output` formats what they print. All of them read `config`.
+//! The crate `postrider-service` has the relay itself, and `postrider-operator` has the other commands.
 
 // `println!` and `eprintln!` panic on a closed pipe. Use the functions in `output` instead.
 #![warn(clippy::print_stdout, clippy::print_stderr)]
 
-mod cli;
-mod commands;
-mod config;
-mod events;
-mod health;
-mod http;
-mod http_client;
-mod logs;
-mod metrics;
-mod output;
-mod run;
-mod signals;
 #[cfg(test)]
 mod tests;
-mod traces;
 
 use std::process::ExitCode;
 
 use clap::Parser;
+use postrider_operator::cli::{Cli, Command};
+use postrider_operator::commands;
 use postrider_postgres::{Error, Server};
+use postrider_service::config::{ConfigError, Loaded, Sources};
+use postrider_service::logs::recent::Recent;
+use postrider_service::output::report;
+use postrider_service::{config, logs, output, run};
 use serde_json::json;
 use tokio::runtime::{Builder, Runtime};
-
-use crate::cli::{Cli, Command};
-use crate::config::{ConfigError, Loaded, Sources};
-use crate::logs::recent::Recent;
-use crate::output::report;
 
 /// Each event allocates several short strings. With the C library's allocator, that took a third of the CPU time.
 #[global_allocator]

@@ -193,7 +193,6 @@ impl Endpoint {
     }
 
     /// The host's name and the port.
-    #[doc(hidden)]
     pub fn host_name(&self) -> (&str, u16) {
         (&self.host, self.port)
     }

@@ -33,7 +33,6 @@
 //! - If an argument and a policy disagree, the lower limit or TTL applies, and the argument's dead-letter exchange. For
 //!   `overflow`, a classic queue follows the argument and a quorum queue the policy.
 
-mod compat;
 mod endpoint;
 mod outage;
 mod protocol;
@@ -42,27 +41,20 @@ mod settings;
 mod tools;
 mod url_mistake;
 
-pub use compat::*;
 pub use endpoint::{Endpoint, UrlError};
 pub use outage::{Outage, OutageKind};
-pub use protocol::handshake::agreed_frame_max;
+pub use protocol::handshake::{agreed_frame_max, release_series};
 pub use publisher::Publisher;
 pub use publisher::event::{Event, State};
 pub use settings::{Backoff, Settings};
-pub use tools::canary::CanaryQueue;
+pub use tools::canary::{CanaryQueue, missing_canary_permissions, refused_canary_queue};
 pub use tools::certificates::{Certificates, certificates};
-pub use tools::inspect::{ExchangeFound, Inspection, WriteFound, inspect};
+pub use tools::inspect::{
+    ExchangeFound, Inspection, WriteFound, first_refused_key, inspect, refused_creation,
+};
 pub use tools::parking::{ParkedMessage, ParkingError, ParkingQueue, SendBackTo};
+pub use tools::topology::exchange_type::{current_type, exchange_type};
+pub use tools::topology::length::{QueueLength, queue_length};
 pub use tools::topology::{
     Declaration, Partitions, Topology, TopologyError, TopologyObject, declare_topology,
 };
-
-/// This module is for use by Postrider's other crates. Its items can change in any release.
-#[doc(hidden)]
-pub mod internal {
-    pub use crate::protocol::handshake::release_series;
-    pub use crate::tools::canary::{missing_canary_permissions, refused_canary_queue};
-    pub use crate::tools::inspect::{first_refused_key, refused_creation};
-    pub use crate::tools::topology::exchange_type::{current_type, exchange_type};
-    pub use crate::tools::topology::length::{QueueLength, queue_length};
-}

@@ -11,7 +11,7 @@ mod unconfirmed;
 
 use std::time::Duration;
 
-use postrider_relay::{Window, WindowId};
+use postrider_relay::Window;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::task::JoinSet;
 
@@ -54,16 +54,13 @@ impl Publisher {
 
     /// Queues a window for the next free lane without blocking. The window is discarded if the last reported
     /// state is [`State::Down`].
+    ///
+    /// The window does not overtake its predecessor. If the predecessor's channel has stalled or closed, the window is
+    /// not sent and ends as [`postrider_relay::WindowEnd::Disconnected`].
     pub fn publish(&mut self, window: Window) {
-        self.publish_after(window, None);
-    }
-
-    /// Like [`publish`](Self::publish), but the window does not overtake `predecessor`. If the predecessor's channel
-    /// has stalled or closed, the window is not sent and ends as [`postrider_relay::WindowEnd::Disconnected`].
-    pub fn publish_after(&mut self, window: Window, predecessor: Option<WindowId>) {
         if let Some(session) = self.session {
             // Sending fails only if the task panicked, which `next` reports.
-            let _ = self.windows.send(SessionWindow { session, window, predecessor });
+            let _ = self.windows.send(SessionWindow { session, window });
         }
     }
 

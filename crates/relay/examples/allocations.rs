@@ -8,8 +8,8 @@ use bytes::{BufMut, Bytes, BytesMut};
 use postrider_relay::quarantine::PositionPage;
 use postrider_relay::quarantine::task::{RowCounts, Task, TaskOutput, TaskResult};
 use postrider_relay::{
-    Backoff, Broker, BrokerLimits, CheckOutcome, Frame, Lsn, MappingSettings, Now, Options, Output,
-    PublishResult, QuarantineScope, Relay, Settings, Unrouted, Verdict, WindowEnd,
+    Backoff, Broker, BrokerLimits, CheckOutcome, Frame, Lsn, MappingSettings, Now, Output, PublishResult,
+    QuarantineScope, Relay, Settings, Unrouted, Verdict, WindowEnd,
 };
 
 /// The number of events in the warm-up and in each measurement.
@@ -17,7 +17,7 @@ const EVENTS: u64 = 100_000;
 const AGGREGATES: u64 = 10_000;
 
 fn main() {
-    let mut relay = Relay::with_options(settings(), &Options::default());
+    let mut relay = Relay::new(settings());
     relay.on_session_start(now(0));
     relay.on_broker_state(now(0), Broker::Ready(BrokerLimits { frame_max: 131_072 }));
     run_outputs(&mut relay, 0);
@@ -62,7 +62,7 @@ fn run_outputs(relay: &mut Relay, number: u64) {
     let at = now(number);
     while let Some(output) = relay.next_output(at) {
         match output {
-            Output::Publish { window, .. } => {
+            Output::Publish(window) => {
                 let verdicts = vec![Verdict::Confirmed; window.messages.len()];
                 let answer = PublishResult {
                     window: window.id,
@@ -163,10 +163,12 @@ fn settings() -> Settings {
     Settings {
         mapping: MappingSettings::default(),
         lanes: 8,
+        extra_lanes: 0,
         window_events: 128,
         events_per_key: 1,
         in_flight_events: 16_384,
         in_flight_bytes: 64 << 20,
+        spill_bytes: 0,
         events_per_second: 0,
         slot: "postrider".to_owned(),
         backoff: Backoff { first: Duration::from_millis(100), max: Duration::from_secs(30), jitter: 0.2 },
@@ -174,8 +176,10 @@ fn settings() -> Settings {
         scope: QuarantineScope::Key,
         unrouted: Unrouted::Key,
         burst_events: 50,
+        auto_retry: false,
         retention: None,
         report_every: Duration::from_secs(1),
+        tracing: false,
         seed: 1,
     }
 }

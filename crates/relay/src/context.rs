@@ -15,7 +15,7 @@ use telemetry::Telemetry;
 pub use backoff::Backoff;
 pub use replays::ReplayProgress;
 pub(crate) use replays::Replays;
-pub use settings::{Options, QuarantineScope, Settings, Unrouted};
+pub use settings::{QuarantineScope, Settings, Unrouted};
 pub use telemetry::{
     Counters, Delivered, EventSummary, HoldCause, Notice, Outcome, OutcomeKind, StuckEvent, TracedEvent,
 };
@@ -40,7 +40,6 @@ impl Now {
 #[derive(Debug)]
 pub(crate) struct Context {
     pub(crate) settings: Settings,
-    pub(crate) options: Options,
     pub(crate) acks: AckTracker,
     pub(crate) buffer: BufferUsage,
     pub(crate) replays: Replays,
@@ -51,10 +50,10 @@ pub(crate) struct Context {
 }
 
 impl Context {
-    pub(crate) fn new(settings: Settings, options: Options) -> Self {
+    pub(crate) fn new(settings: Settings) -> Self {
         let (acks, buffer, replays, telemetry, sent_rows) = Default::default();
         let random = fastrand::Rng::with_seed(settings.seed);
-        Self { settings, options, acks, buffer, replays, telemetry, sent_rows, random }
+        Self { settings, acks, buffer, replays, telemetry, sent_rows, random }
     }
 
     /// Whether the buffer has reached three quarters of a limit. The rest leaves time to make room before reading

@@ -18,11 +18,9 @@
 //! | `message` | Defines the AMQP message, its headers and its limits. |
 //! | `pgoutput` | Defines WAL positions, decodes the replication stream, and assembles streamed transactions. |
 //!
-//! `compat` converts the interfaces of earlier versions to the current ones. No other module uses it.
 //! `shell` builds the commands that the other crates suggest in their messages.
 
 mod ack;
-mod compat;
 mod context;
 mod mapping;
 mod marking;
@@ -36,34 +34,28 @@ mod shell;
 
 pub use ack::{CheckId, CheckOutcome, ProtocolError, Watermark};
 pub use context::{
-    Backoff, Counters, Delivered, HoldCause, Notice, Now, Options, Outcome, OutcomeKind, QuarantineScope,
-    Settings, Unrouted,
+    Backoff, Counters, Delivered, EventSummary, HoldCause, Notice, Now, Outcome, OutcomeKind,
+    QuarantineScope, Settings, StuckEvent, TracedEvent, Unrouted,
 };
 pub use mapping::{
-    ExtraRoute, Format, HeaderKind, HeaderTemplate, HeaderTemplateError, Ignored, Mapped, Mapper, PAYLOAD,
-    ROW_HEADERS, RowFilter, Settings as MappingSettings, Shape, TYPE_NAME, TableRoute, Template,
-    TemplateError, UnmappableRow, known_names,
+    EventRow, ExtraRoute, Format, HeaderKind, HeaderTemplate, HeaderTemplateError, Ignored, Item, Mapped,
+    Mapper, PAYLOAD, ROW_HEADERS, RowFilter, Settings as MappingSettings, Shape, TYPE_NAME, TableRoute,
+    Template, TemplateError, UnmappableRow, known_names,
 };
-pub use message::{APP_ID, AggregateKey, AggregateKeyError, HeaderValue, Message, Reason, is_own_header};
+pub use marking::{KeyColumns, RowKey, SentRow};
+pub use message::{
+    APP_ID, AggregateKey, AggregateKeyError, CONTENT_ENCODING, HeaderValue, Message, REPLY_TO, Reason,
+    is_own_header,
+};
 pub use outbox::{
-    Columns, Command, EpochUnit, Extra, ExtraError, ExtraPlace, FollowedTable, OperatorAction, RelationName,
-    Role, Source, rfc3339, rfc3339_us,
+    COPY_MARKER, Columns, Command, EpochUnit, Extra, ExtraError, ExtraPlace, FollowedTable, OperatorAction,
+    RelationName, Role, Source, filter_can_match, filter_matches, rfc3339, rfc3339_us,
 };
-pub use pgoutput::{DecodeError, Frame, Lsn, LsnError, Position, PositionError};
+pub use pgoutput::{
+    AssembleError, Assembler, Committed, DecodeError, Frame, Lsn, LsnError, Position, PositionError,
+    Question, decode_frame,
+};
 pub use publish::{Broker, BrokerLimits, CloseCause, PublishResult, Verdict, Window, WindowEnd, WindowId};
+pub use quarantine::waiting::WaitingStats;
 pub use relay::{NotReadyReason, Output, Relay, Snapshot};
-
-pub use compat::*;
-
-/// What only Postrider's own crates need. These items can change in any release.
-#[doc(hidden)]
-pub mod internal {
-    pub use crate::context::{EventSummary, StuckEvent, TracedEvent};
-    pub use crate::mapping::{EventRow, Item, ReplayOrigin};
-    pub use crate::marking::{KeyColumns, RowKey, SentRow};
-    pub use crate::message::{CONTENT_ENCODING, REPLY_TO};
-    pub use crate::outbox::{COPY_MARKER, filter_can_match, filter_matches};
-    pub use crate::pgoutput::{AssembleError, Assembler, Committed, Question, decode_frame};
-    pub use crate::quarantine::waiting::WaitingStats;
-    pub use crate::shell::{Quotes, ShellCommand, is_hidden};
-}
+pub use shell::{Quotes, ShellCommand, is_hidden};

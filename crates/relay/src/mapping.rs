@@ -42,7 +42,7 @@ pub use change::{Ignored, Item, Mapper};
 pub use envelope::Format;
 pub(crate) use extra_routes::RouteResult;
 pub use placeholders::{PAYLOAD, ROW_HEADERS, TYPE_NAME, known_names};
-pub use replay::ReplayOrigin;
+pub(crate) use replay::ReplayOrigin;
 pub use row_filter::RowFilter;
 pub use settings::{ExtraRoute, Settings, TableRoute};
 pub use shape::{HeaderKind, HeaderTemplate, HeaderTemplateError, Shape};
@@ -56,15 +56,15 @@ pub struct EventRow {
     /// The due time of a scheduled event, in microseconds since the Unix epoch. `i64::MAX` is `infinity`.
     pub due_us: Option<i64>,
     /// When the row of a scheduled event was inserted, if the outbox records that.
-    pub inserted_us: Option<i64>,
+    pub(crate) inserted_us: Option<i64>,
     /// The row has a due time without an offset, which may be a local time.
-    pub due_lacks_offset: bool,
+    pub(crate) due_lacks_offset: bool,
     /// Set if the event is replayed.
-    pub replay: Option<ReplayOrigin>,
+    pub(crate) replay: Option<ReplayOrigin>,
     /// The event's type, if `message.type_names` is set but does not list it.
     pub unlisted_type: Option<Box<str>>,
     /// The row was read from its table some time after its commit.
-    pub is_copy: bool,
+    pub(crate) is_copy: bool,
     /// The JSON of the row's [`RowKey`](crate::marking::RowKey), if the mapper knows the key of its table.
     pub row_key: Option<Box<str>>,
 }
@@ -92,7 +92,7 @@ pub struct Mapped {
     /// The aggregate it belongs to.
     pub aggregate: AggregateKey,
     /// The reserved names that were dropped from the row's headers.
-    pub dropped_headers: Vec<Box<str>>,
+    pub(crate) dropped_headers: Vec<Box<str>>,
     /// The results of the extra routes, in reverse order.
     pub further: Vec<Result<Message, UnmappableRow>>,
 }
@@ -107,7 +107,7 @@ pub struct UnmappableRow {
     /// The event's aggregate, or `None` if the row has no readable one.
     pub aggregate: Option<AggregateKey>,
     /// The parts of the message that could be built.
-    pub draft: Box<StoredMessage>,
+    pub message: Box<StoredMessage>,
     /// The results of the extra routes, in reverse order.
     pub further: Vec<Result<Message, UnmappableRow>>,
 }
@@ -115,7 +115,7 @@ pub struct UnmappableRow {
 impl UnmappableRow {
     /// A failure for which neither the aggregate nor any part of the message is known.
     pub(crate) fn new(reason: Reason, detail: String) -> Self {
-        Self { reason, detail, aggregate: None, draft: Box::default(), further: Vec::new() }
+        Self { reason, detail, aggregate: None, message: Box::default(), further: Vec::new() }
     }
 }
 
@@ -124,7 +124,6 @@ const SCRATCH_BYTES_MAX: usize = 64 << 10;
 
 /// The mapping settings with their templates resolved.
 #[derive(Debug)]
-#[expect(clippy::struct_excessive_bools, reason = "the flags are independent")]
 pub(crate) struct Mapping {
     pub(crate) settings: Settings,
     destination: Destination,
@@ -141,8 +140,6 @@ pub(crate) struct Mapping {
     committed_us: i64,
     /// The rows of the open transaction are copies that a backfill has read from the table.
     is_backfill: bool,
-    /// Whether a row that is due later is mapped. Otherwise it is unmappable.
-    schedules: bool,
     /// Whether the trace context is kept with a message that has no header for it.
     keeps_traceparents: bool,
     /// The keys of the tables whose rows are marked.
@@ -208,7 +205,6 @@ impl Mapping {
             id_prefix: "0/0".into(),
             committed_us: 0,
             is_backfill: false,
-            schedules: false,
             keeps_traceparents: false,
             keys: Vec::new(),
             scratch: RefCell::default(),
@@ -224,7 +220,7 @@ impl Mapping {
         }
     }
 
-    /// See [`crate::Relay::follow_routes`].
+    /// See [`crate::Relay::follow_tables`].
     pub(crate) fn follow_routes(&mut self, routes: &[TableRoute]) {
         self.destination.set_table_routes(&self.settings, routes);
         for route in &mut self.extra_routes {
@@ -321,7 +317,7 @@ impl Mapping {
             reason,
             detail,
             aggregate,
-            draft: Box::new(self.salvage(row, generated_id.as_deref(), position)),
+            message: Box::new(self.salvage(row, generated_id.as_deref(), position)),
             further: Vec::new(),
         };
         let aggregate = aggregate_key(row).map_err(|error| unmappable(error, None))?;

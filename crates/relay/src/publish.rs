@@ -93,7 +93,7 @@ impl Scheduler {
             broker: Broker::Down,
             aggregates: Aggregates::default(),
             windows: Windows::default(),
-            lanes: Lanes::new(settings.lanes, settings.window_events),
+            lanes: Lanes::new(settings.lanes, settings.extra_lanes, settings.window_events),
             paced_until: None,
             routes: Routes::default(),
             pacing: Pacing::default(),
@@ -106,14 +106,6 @@ impl Scheduler {
             others_first: false,
             broker_is_suspect: false,
         }
-    }
-
-    pub(crate) fn set_extra_lanes(&mut self, lanes: usize) {
-        self.lanes.extra = lanes;
-    }
-
-    pub(crate) fn predecessor(&self, window: WindowId) -> Option<WindowId> {
-        self.windows.predecessor(window)
     }
 
     /// Discards all events for a new replication session. Failing routes and busy lanes are remembered.

@@ -2,18 +2,20 @@
 //! table.
 //!
 //! The state machine does not access the table itself. It issues a [`Task`], and the caller runs it and returns the
-//! result. `failed` handles the events that cannot be delivered, `waiting` the spilled and scheduled ones, and
-//! `decisions` the changes that operators make to the table. `compat` executes the requests of earlier releases.
+//! result. `store` turns events into rows, and `loaded` turns rows back into events. `failed` decides when to do so for the
+//! events that cannot be delivered, and `waiting` for the spilled and scheduled ones. `decisions` follows the changes that
+//! operators make to the table. `unapplied` executes the requests that earlier releases have left.
 
-mod compat;
 mod decisions;
 mod failed;
+mod loaded;
 mod row;
-#[doc(hidden)]
+mod store;
 pub mod task;
 mod task_queue;
 mod task_result;
 mod turns;
+mod unapplied;
 pub(crate) mod waiting;
 
 use std::sync::Arc;
@@ -27,16 +29,14 @@ use failed::auto_retry::AutoRetry;
 use failed::index::QuarantineIndex;
 use failed::recount::Recount;
 use failed::retry::RetryBatch;
-use task::{Task, Unit};
+use task::Task;
 use task_queue::{Item, Preconditions, TaskQueue};
 use waiting::{WaitingRows, WaitingStats};
 
 pub use crate::message::{AggregateHash, StoredMessage};
 pub use crate::outbox::Request;
-pub use row::{FailedRetry, NewRow, ParkedAggregate, PositionPage, RowToRetry, Scope};
+pub use row::{FailedRetry, NewRow, ParkedAggregate, PositionPage, RowCause, Scope, StoredRow, Unit};
 pub use task::TaskId;
-
-pub use crate::compat::quarantine::*;
 
 /// The interval between searches for aggregates that should leave memory. Each visits every aggregate.
 const INSPECT_EVERY: Duration = Duration::from_millis(20);
@@ -47,7 +47,7 @@ pub(crate) struct Quarantine {
     index: QuarantineIndex,
     retries: RetryBatch,
     tasks: TaskQueue,
-    auto_retry: AutoRetry,
+    pub auto_retry: AutoRetry,
     recount: Recount,
     waiting: WaitingRows,
     decisions: Decisions,
@@ -171,7 +171,7 @@ impl Quarantine {
             cancel_finished: !scheduler.is_cancelling(),
             retention: cx.settings.retention,
         };
-        let has_rows_to_retry = cx.options.auto_retry && self.index.undelivered > 0;
+        let has_rows_to_retry = cx.settings.auto_retry && self.index.undelivered > 0;
         if preconditions.can_publish && has_rows_to_retry && self.auto_retry.start(now) {
             self.tasks.push(Item::AutoRetry);
         }

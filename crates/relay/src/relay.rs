@@ -8,7 +8,7 @@ mod snapshot;
 use std::time::Duration;
 
 use crate::ack::{AckReporter, CheckId, CheckOutcome};
-use crate::context::{BufferUsage, Context, Now, Options, Replays, Settings, StuckEvents};
+use crate::context::{BufferUsage, Context, Now, Replays, Settings, StuckEvents};
 use crate::mapping::{Mapper, TableRoute};
 use crate::outbox::FollowedTable;
 use crate::publish::{Broker, PublishResult, Scheduler};
@@ -22,7 +22,7 @@ pub use snapshot::{NotReadyReason, Snapshot};
 ///
 /// # Calling protocol
 ///
-/// 1. Create the relay with [`with_options`](Self::with_options).
+/// 1. Create the relay with [`new`](Self::new).
 /// 2. Whenever a replication session starts, call [`set_server_identity`](Self::set_server_identity) and
 ///    [`on_session_start`](Self::on_session_start).
 /// 3. Pass the stream's frames to [`on_frame`](Self::on_frame) in order, but only while
@@ -42,14 +42,11 @@ pub use snapshot::{NotReadyReason, Snapshot};
 ///
 /// Acknowledge only the positions given by [`Output::Report`]. If the caller loses an output or its result, the
 /// slot stops advancing, but no event is lost.
-///
-/// The contents of a task and of its result can change in any release. Pass them unchanged to and from
-/// `Quarantine::perform_task` in `postrider-postgres`.
 #[derive(Debug)]
 pub struct Relay {
-    pub(crate) cx: Context,
+    cx: Context,
     mapper: Mapper,
-    pub(crate) scheduler: Scheduler,
+    scheduler: Scheduler,
     quarantine: Quarantine,
     reporter: AckReporter,
     transaction: Transaction,
@@ -72,23 +69,19 @@ struct Transaction {
 
 impl Relay {
     /// Creates a relay that has no session and considers the broker down.
-    pub fn with_options(settings: Settings, options: &Options) -> Self {
+    pub fn new(settings: Settings) -> Self {
         let mut relay = Self {
             mapper: Mapper::new(settings.mapping.clone()),
             scheduler: Scheduler::new(&settings),
-            quarantine: Quarantine::new(options.spill_bytes),
+            quarantine: Quarantine::new(settings.spill_bytes),
             reporter: AckReporter::new(settings.report_every),
             transaction: Transaction::default(),
             draining: false,
             is_session_ending: false,
             polled_at: Duration::ZERO,
-            cx: Context::new(settings, options.clone()),
+            cx: Context::new(settings),
         };
-        relay.scheduler.set_extra_lanes(options.extra_lanes);
-        if !options.refuse_scheduled {
-            relay.mapper.accept_scheduled_rows();
-        }
-        if options.tracing {
+        if relay.cx.settings.tracing {
             relay.cx.telemetry.traced = Some(Vec::new());
             relay.mapper.keep_traceparents();
         }
@@ -102,15 +95,11 @@ impl Relay {
 
     /// Sets the tables that are outboxes even if the stream gives them a name that is not configured. Call this
     /// before [`on_session_start`](Self::on_session_start). The list stays in effect until it is replaced.
-    pub fn follow_tables(&mut self, tables: Vec<FollowedTable>) {
-        self.mapper.follow_tables(tables);
-    }
-
-    /// Sets the routes of followed tables that the settings do not list. If such a route uses a column that the settings do
-    /// not declare, the table's events are quarantined. The list stays in effect until it is replaced.
-    #[doc(hidden)]
-    pub fn follow_routes(&mut self, routes: &[TableRoute]) {
-        self.mapper.mapping.follow_routes(routes);
+    ///
+    /// `routes` are those of the tables that the settings do not list. If such a route uses a column that the settings do
+    /// not declare, the table's events are quarantined.
+    pub fn follow_tables(&mut self, tables: Vec<FollowedTable>, routes: &[TableRoute]) {
+        self.mapper.follow_tables(tables, routes);
     }
 
     /// Turns [`Output::Outcomes`] on or off.
@@ -163,7 +152,8 @@ impl Relay {
         self.wants_frames() && !self.is_full() && self.quarantine.covers_next_event()
     }
 
-    /// Returns the next output to execute.
+    /// Returns the next output to execute. After `None`, nothing is left to do until the next input or the
+    /// [`deadline`](Self::deadline).
     pub fn next_output(&mut self, now: Now) -> Option<Output> {
         self.polled_at = now.mono;
         if let Some(output) = self.next_report(now) {
@@ -189,12 +179,12 @@ impl Relay {
                 return Some(Output::Task(id, task));
             }
             if let Some(window) = scheduler.next_window(cx, now.mono, withhold_open) {
-                return Some(Output::Publish { predecessor: scheduler.predecessor(window.id), window });
+                return Some(Output::Publish(window));
             }
-            let record = cx.telemetry.records.pop_front();
             // Building a window can reveal undeliverable events or make a probe due, which takes another pass.
-            if record.is_some() || !scheduler.has_undecided_events(now.mono) {
-                return record.map(Output::from);
+            if !scheduler.has_undecided_events(now.mono) {
+                // The passes may have completed events.
+                return self.next_report(now);
             }
         }
     }

@@ -122,7 +122,8 @@ mod tests {
 
     #[test]
     fn the_original_file_is_restored() {
-        let folder = std::env::temp_dir().join(format!("postrider-placed-{}", std::process::id()));
+        let parent = tempfile::tempdir().expect("create a folder");
+        let folder = parent.path().join("placed");
         let file = folder.join("policy.d");
         let path = file.to_str().expect("the path is UTF-8");
         drop(FileOverride::new(path, "first", 0o644).expect("a file"));
@@ -137,6 +138,5 @@ mod tests {
         drop(FileOverride::new(path, "again", 0o755).expect("a file"));
         assert_eq!(fs::read_to_string(&file).expect("a file"), "before");
         assert_eq!(fs::read_dir(&folder).expect("a folder").count(), 1);
-        fs::remove_dir_all(&folder).expect("a folder");
     }
 }

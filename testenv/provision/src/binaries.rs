@@ -98,12 +98,12 @@ mod tests {
 
     #[test]
     fn erlang_is_found_among_homebrews_packages() {
-        let opt = env::temp_dir().join(format!("postrider-homebrew-{}", std::process::id()));
+        let temporary = tempfile::tempdir().expect("create a folder");
+        let opt = temporary.path();
         for package in ["erlang@9", "erlang@27", "erlang"] {
             let root = opt.join(package).join("lib/erlang");
             fs::create_dir_all(root.join("releases")).unwrap();
             assert_eq!(erlang_root(&opt.join("rabbitmq/sbin")), Some(root));
         }
-        fs::remove_dir_all(&opt).unwrap();
     }
 }

@@ -77,7 +77,8 @@ mod tests {
 
     #[test]
     fn only_services_that_did_not_exist_before_are_disabled() {
-        let root = std::env::temp_dir().join(format!("postrider-services-{}", std::process::id()));
+        let temporary = tempfile::tempdir().expect("create a folder");
+        let root = temporary.path();
         let create = |files: &[&str]| {
             for file in files.iter().map(|file| root.join(file)) {
                 fs::create_dir_all(file.parent().unwrap()).unwrap();
@@ -87,7 +88,7 @@ mod tests {
         let enabled_before = ["etc/systemd/system/getty.target.wants/getty@tty1.service", "etc/rc2.d/S01old"];
         create(&enabled_before);
         create(&["lib/systemd/system/old.service", "etc/init.d/old"]);
-        let services = Services::list(&root);
+        let services = Services::list(root);
 
         let enabled_by_upgrade = ["etc/systemd/system/multi-user.target.wants/old.service"];
         let added = ["etc/systemd/system/sockets.target.wants/new.socket", "etc/rc2.d/S20new"];
@@ -102,6 +103,5 @@ mod tests {
         for file in added {
             assert!(!root.join(file).exists(), "{file}");
         }
-        fs::remove_dir_all(&root).unwrap();
     }
 }

@@ -211,6 +211,15 @@ impl Queue {
         Ok(taken)
     }
 
+    /// Fetches the first message and lets the broker requeue it, which counts as a delivery. Returns whether there was one.
+    pub async fn look(&self) -> Result<bool> {
+        let broker = Broker::open_for_get(&self.url).await?;
+        let get = BasicGetArguments::new(&self.name).finish();
+        let answer = broker.request("look at a message", broker.channel.basic_get(get)).await?;
+        broker.close().await?;
+        Ok(answer.is_some())
+    }
+
     async fn take_from(&self, broker: &Broker) -> Result<Option<Delivery>> {
         let get = BasicGetArguments::new(&self.name).no_ack(true).finish();
         let answer = broker.request("take a message", broker.channel.basic_get(get)).await?;

@@ -86,10 +86,9 @@ mod tests {
 
     #[test]
     fn closing_the_pipe_kills_the_process_and_removes_the_directory() {
-        let folder =
-            std::env::temp_dir().join(format!("postrider-guard-{:016x}", crate::process::seed::random()));
-        std::fs::create_dir(&folder).expect("a folder");
-        let mut guard = Guard::start(&folder).expect("a guard");
+        let temporary = tempfile::tempdir().expect("create a folder");
+        let folder = temporary.path();
+        let mut guard = Guard::start(folder).expect("a guard");
         let mut process = Command::new("sleep").arg("60").process_group(0).spawn().expect("a process");
         guard.watch("KILL", -process.id().cast_signed()).expect("a listening guard");
         std::thread::sleep(Duration::from_millis(50));

@@ -3,12 +3,8 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
-use http_body_util::BodyExt as _;
-use hyper::header::{CONNECTION, HOST};
-use hyper_util::rt::TokioIo;
-use tokio::net::TcpStream;
-use tokio::task::JoinSet;
-use tokio::time::timeout;
+use reqwest::redirect::Policy;
+use rustls::{ClientConfig, RootCertStore};
 
 const LIMIT: Duration = Duration::from_secs(60);
 
@@ -40,25 +36,18 @@ pub(super) async fn get(address: &str, path: &str) -> Result<Response> {
 /// Sends a request. `what` is the method and the path, such as `POST /session`.
 pub(crate) async fn request(address: &str, what: &str, body: &str, limit: Duration) -> Result<Response> {
     let (method, path) = what.split_once(' ').context("find the method")?;
-    let request = hyper::Request::builder().method(method).uri(path);
-    let request = request.header(HOST, address).header(CONNECTION, "close").body(body.to_owned())?;
-    let exchanged = timeout(limit, exchange(address, request)).await;
-    exchanged.with_context(|| format!("get a response from {address} within {limit:?}"))?
-}
-
-async fn exchange(address: &str, request: hyper::Request<String>) -> Result<Response> {
-    let stream = TokioIo::new(TcpStream::connect(address).await?);
-    let (mut sender, connection) = hyper::client::conn::http1::handshake(stream).await?;
-    // Dropping the set closes the connection. The connection's errors also reach the request.
-    let mut driver = JoinSet::new();
-    driver.spawn(connection);
-    let (parts, body) = sender.send_request(request).await?.into_parts();
-    let body = String::from_utf8(body.collect().await?.to_bytes().into()).context("read the body as text")?;
-    let lines = parts
-        .headers
-        .iter()
-        .map(|(name, value)| format!("{name}: {}", String::from_utf8_lossy(value.as_bytes())));
-    Ok(Response { status: parts.status.as_u16(), head: lines.collect::<Vec<_>>().join("\r\n"), body })
+    // The default settings would read the system's certificates, and take a proxy from the environment.
+    let no_roots =
+        ClientConfig::builder().with_root_certificates(RootCertStore::empty()).with_no_client_auth();
+    let client = reqwest::Client::builder().tls_backend_preconfigured(no_roots).no_proxy();
+    let client = client.redirect(Policy::none()).timeout(limit).build()?;
+    let request = client.request(method.parse()?, format!("http://{address}{path}"));
+    let response = request.body(body.to_owned()).send().await?;
+    let lines = response.headers().iter();
+    let lines = lines.map(|(name, value)| format!("{name}: {}", String::from_utf8_lossy(value.as_bytes())));
+    let (status, head) = (response.status().as_u16(), lines.collect::<Vec<_>>().join("\r\n"));
+    let body = String::from_utf8(response.bytes().await?.into()).context("read the body as text")?;
+    Ok(Response { status, head, body })
 }
 
 /// A scrape of `/metrics` (Prometheus' "Exposition formats").

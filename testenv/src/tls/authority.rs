@@ -13,8 +13,6 @@ use rcgen::{
     KeyUsagePurpose, date_time_ymd,
 };
 
-pub use crate::compat::authority::*;
-
 /// A key algorithm.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum KeyKind {

@@ -16,8 +16,6 @@ use crate::process::port::Port;
 use crate::process::work_dir::WorkDir;
 use crate::relay::http;
 
-pub use crate::compat::browser::*;
-
 /// These switches restrict Chromium to loopback and make it exit together with chromedriver.
 const SWITCHES: [&str; 7] = [
     "--headless=new",

@@ -38,17 +38,11 @@ pub struct TestArgs {
 }
 
 /// The arguments of `cargo xtask compat`.
-#[derive(clap::Args, Default)]
+#[derive(clap::Args)]
 pub struct CompatArgs {
-    /// Run only the tests whose name, as shown by --list, contains one of these strings, such as `java`
-    #[arg(value_name = "FILTER")]
-    pub filters: Vec<String>,
-    /// Take the tests and examples from this Git revision instead of the latest release
-    #[arg(long, value_name = "REVISION")]
-    pub release: Option<String>,
-    /// Take the libraries and the SQL files from this Git revision instead of the working tree
-    #[arg(long, value_name = "REVISION")]
-    pub libraries: Option<String>,
+    /// Run only the examples whose name begins with one of these strings, such as `java`
+    #[arg(value_name = "PREFIX")]
+    pub prefixes: Vec<String>,
     /// Print the names of the selected tests without running them
     #[arg(long)]
     pub list: bool,

@@ -38,7 +38,7 @@ async fn run(task: Task) -> Result<ExitCode> {
         Task::Servers(_) => servers::run().await?,
         Task::Book => println!("{}", book::build(root)?.display()),
         Task::Semver => semver::check(root)?,
-        Task::Compat(arguments) => return test::compat::run(root, &arguments),
+        Task::Compat(arguments) => return test::released_examples::run(root, arguments).await,
         Task::HttpLoad(arguments) => bench::http_load::run(root, arguments).await?,
         Task::Logins => logins::run(root).await?,
         Task::Picture(_) => picture::take(root).await?,

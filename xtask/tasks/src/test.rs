@@ -2,7 +2,6 @@
 
 mod binaries;
 mod checks;
-pub(crate) mod compat;
 mod demo;
 mod features;
 mod libtest;
@@ -10,6 +9,7 @@ mod phases;
 mod plain;
 mod plan;
 mod polling;
+pub(crate) mod released_examples;
 mod report;
 mod weekly;
 mod workers;
@@ -41,8 +41,7 @@ pub(crate) async fn run(root: &Path, arguments: TestArgs) -> Result<ExitCode> {
         filters: arguments.filters,
     };
     let checks = Check::ALL.into_iter().filter(|check| {
-        let is_in_tier = if check.is_weekly() { selection.weekly } else { selection.second_tier };
-        is_in_tier && selection.source == Source::Wal && selection.matches(check.name())
+        selection.second_tier && selection.source == Source::Wal && selection.matches(check.name())
     });
     let checks: Vec<_> = checks.collect();
     let targets = if selection.needs_all_tools() { Targets::All } else { Targets::FirstTier };

@@ -99,10 +99,10 @@ fn violations(path: &str, text: &str) -> Vec<String> {
     }
     // A method call needs no import, so it would hide a dependency from the check of the folders' order.
     if let Some(file) = path.strip_prefix("crates/postgres/src/")
-        && !(file.starts_with("connect") || file.starts_with("compat"))
+        && !file.starts_with("connect")
         && text.lines().any(|line| line == "impl Admin {")
     {
-        violations.push(format!("{path}: only connect and compat may add methods to Admin"));
+        violations.push(format!("{path}: only connect may add methods to Admin"));
     }
     violations
 }

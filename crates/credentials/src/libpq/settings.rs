@@ -34,7 +34,6 @@ impl Settings {
     }
 
     /// Like [`Self::parse`], but ignores the user's variables and home directory. Tests use it.
-    #[doc(hidden)]
     pub fn parse_isolated(text: &str) -> Result<Self, UrlError> {
         Self::parse_in(text, &|name| (name == "HOME").then(|| "/nonexistent".to_owned()))
     }

@@ -56,7 +56,8 @@ impl TlsSettings {
     pub(super) fn new(parameters: &Parameters, home: Option<&Path>) -> Result<Self, UrlError> {
         let is = |name, value| parameters.get(name) == Some(value);
         let mut mode = match parameters.get("sslmode") {
-            None if is("sslrootcert", "system") => SslMode::VerifyFull,
+            // libpq would choose `prefer`, which lets a server avoid the verification by declining TLS.
+            None if parameters.get("sslrootcert").is_some() => SslMode::VerifyFull,
             Some("disable") => SslMode::Disable,
             Some("allow") => SslMode::Allow,
             None | Some("prefer") => SslMode::Prefer,

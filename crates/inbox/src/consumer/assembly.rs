@@ -7,8 +7,7 @@
 //! The store (`deferrals`, or `deferred/store.rs` in Rust) calls the SQL functions for deferred messages.
 //!
 //! The `scheduler` chooses the next messages to attempt, and keeps each aggregate in order. The `reporter` turns each
-//! result and step into a log entry, metrics and a call of the application's callback. `fallbacks` has what a loop does
-//! on the inbox of an earlier release.
+//! result and step into a log entry, metrics and a call of the application's callback.
 //!
 //! Rust has one loop for both drivers, and `inbox/src/consumer/database/driver/` adapts it to tokio-postgres and sqlx.
 
@@ -21,7 +20,6 @@ use super::broker::partitions::Partitions;
 use super::broker::queue::{ConnectBroker, Queue};
 use super::broker::readiness::Readiness;
 use super::database::driver::Driver;
-use super::database::fallbacks::Fallbacks;
 use super::handling::attempt::Attempts;
 use super::handling::batch::Batcher;
 use super::handling::claim::Claims;
@@ -104,12 +102,12 @@ impl Builder {
         } = self;
         let (policy, defers) = (decider.policy, decider.policy.defers());
 
-        let (connections, fallbacks) = (Arc::new(connections), Arc::new(Fallbacks::default()));
-        let heartbeats = Arc::new(Heartbeats::new(&connections, &fallbacks));
+        let connections = Arc::new(connections);
+        let heartbeats = Arc::new(Heartbeats::new(&connections));
 
         let (decider, gate) = (Arc::new(decider), Gate::default());
         let claims = Arc::new(Claims::new(&settings, &inbox, &connections, &health, defers));
-        let liveness = Arc::new(Liveness::new(&settings, &inbox, &connections, &fallbacks, &health, stop));
+        let liveness = Arc::new(Liveness::new(&settings, &inbox, &connections, &health, stop));
         let attempts =
             Arc::new(Attempts::new(&settings, &inbox, &connections, &claims, &liveness, &gate, &metrics));
         let deferrals = match policy {

@@ -2,4 +2,3 @@
 
 pub(super) mod connect;
 pub(crate) mod driver;
-pub(super) mod fallbacks;

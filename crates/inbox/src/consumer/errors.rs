@@ -76,12 +76,17 @@ pub(super) fn chain(error: &AnyError) -> impl Iterator<Item = &AnyError> {
 }
 
 /// Formats an error with its sources. tokio-postgres's top-level message is only `db error`.
+///
+/// The server's detail is left out, because it can contain the failing row.
 pub(super) fn describe(error: &AnyError) -> String {
     let mut text = error.to_string();
     for cause in chain(error).skip(1).map(ToString::to_string) {
         if !text.contains(&cause) {
             text = format!("{text}: {cause}");
         }
+    }
+    for detail in chain(error).filter_map(|cause| cause.downcast_ref().and_then(DbError::detail)) {
+        text = text.replace(&format!("\nDETAIL: {detail}"), "");
     }
     if matches!(error.downcast_ref(), Some(Error::NotInstalled(_))) {
         text.push_str("; run `postrider init --inbox`, and grant postrider_consumer to the consumer's role");

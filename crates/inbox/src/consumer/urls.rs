@@ -15,7 +15,7 @@ pub struct Urls {
     pub broker: String,
     /// A connection string, which is read as libpq reads it, including `PG*` variables and `~/.pgpass`.
     /// Unlike in libpq, `sslmode=require` also verifies the certificate and host name, against `sslrootcert`
-    /// or else the system's authorities (`SSL_CERT_FILE`).
+    /// or else the system's authorities (`SSL_CERT_FILE`). So does `sslrootcert` without `sslmode`.
     pub database: String,
 }
 

@@ -44,7 +44,7 @@ const SCHEMA: &str = "
             end if;
         end if;
         if type = 'fail' or (type in ('flaky', 'echo') and nextval('flaky_calls') <= 2) then
-            raise 'out of stock';
+            raise 'out of stock' using detail = 'Failing row contains (4111-1111).';
         end if;
         if type = 'card' and not (select up from card_service) then
             raise 'the card service is down';

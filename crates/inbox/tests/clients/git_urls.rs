@@ -49,7 +49,7 @@ async fn go() -> Result<()> {
 
 /// Runs the service and the test of the Rust page. The service must also pass the scenario of the ORMs.
 #[tokio::test]
-async fn cargo() -> Result<()> {
+pub(crate) async fn cargo() -> Result<()> {
     let mut project = Project::empty(None, "git-cargo").await?;
     project.example = Example::read("../../docs/inbox-rust.md", "A service")?;
     project.add_files(&project.example)?;

@@ -153,7 +153,7 @@ impl Subject {
         };
         Ok(Some(match self.mode.variant {
             Variant::Plain => Project::of_library(language).await?.program(line),
-            Variant::Released(release) => Project::of_release(language, release).await?.program(line),
+            Variant::Released => Project::of_release(language).await?.program(line),
             Variant::Adapter(adapter) => adapter.driver().await?,
             Variant::Sqlx => bail!("only the Rust loop can use sqlx"),
         }))

@@ -13,6 +13,7 @@ mod newest;
 mod oldest;
 mod packages;
 mod project;
+mod released_manual;
 mod remote_service;
 mod rust_driver;
 mod rust_log;

@@ -8,15 +8,14 @@
 use anyhow::{Result, bail};
 
 use crate::adapters::Adapter;
-use crate::project::Release;
 
 /// Which of a loop's drivers runs.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Variant {
     /// The library opens its own connections.
     Plain,
-    /// The same, with the library of an earlier release.
-    Released(Release),
+    /// The same, with the library of the latest release.
+    Released,
     /// An ORM supplies the connections. This driver's handler only calls `handle`.
     Adapter(Adapter),
     /// The Rust loop takes its connections from a pool of sqlx.

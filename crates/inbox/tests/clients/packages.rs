@@ -18,7 +18,11 @@ async fn python() -> Result<()> {
         cd "$CLIENTS/python"
         ruff check && ruff format --check && mypy && lint-imports"#;
     run_with_database(project.shell(checks)).await?;
+    check_python_examples(&project).await?;
+    check_worker(&project, "python", r#""$PROJECT/.venv/bin/python" worker.py"#).await
+}
 
+pub(crate) async fn check_python_examples(project: &Project) -> Result<()> {
     let [asyncio, helpers] = [Language::Python.example("asyncio")?, Language::Python.example("Helpers")?];
     project.add_files(&asyncio)?;
     project.add_files(&helpers)?;
@@ -26,10 +30,9 @@ async fn python() -> Result<()> {
     assert_eq!(env.text("select event_type from postrider.outbox").await?, "issued");
     assert_eq!(env.text("select outcome from postrider.inbox where consumer = 'mailer'").await?, "sent");
 
-    check_first_example(&project).await?;
+    check_first_example(project).await?;
     check_example(project.program(&asyncio.run)).await?;
-    check_python_monitoring(&project).await?;
-    check_worker(&project, "python", r#""$PROJECT/.venv/bin/python" worker.py"#).await
+    check_python_monitoring(project).await
 }
 
 /// The project already has the packages that this example installs.
@@ -102,7 +105,7 @@ async fn java() -> Result<()> {
     run_with_database(project.shell(checks)).await?;
     drop(maven);
     check_first_example(&project).await?;
-    check_worker(&project, "java", "java -cp 'jars/*' Worker.java").await
+    check_worker(&project, "java", "java -cp 'jars/*:target/classes' examples/ReportWorker.java").await
 }
 
 /// The library's own tests do this with Agroal alone, whose connections go silent once.
@@ -140,7 +143,10 @@ async fn csharp() -> Result<()> {
     let checks = r#"cd "$CLIENTS/csharp/Postrider.Tests"
         dotnet build -warnaserror --no-incremental && dotnet bin/Debug/net8.0/Postrider.Tests.dll"#;
     run_with_database(project.shell(checks)).await?;
+    check_csharp_example(&project).await
+}
 
+pub(crate) async fn check_csharp_example(project: &Project) -> Result<()> {
     let handle_twice = format!(
         r#"cp "$CLIENTS/csharp/Postrider.Tests/Libpq.cs" .
         echo 'await new Reports(new Postrider.Tests.LibpqDataSource()).Handle("E-1", "{{\"total\": 1250}}"u8.ToArray());' >Program.cs
@@ -168,7 +174,7 @@ pub(crate) async fn run_with_database(mut script: Command) -> Result<TestEnv> {
 }
 
 /// The first example of a library's page also adds up a field of the payload.
-async fn check_first_example(project: &Project) -> Result<()> {
+pub(crate) async fn check_first_example(project: &Project) -> Result<()> {
     let env = check_example(project.program(&project.example.run)).await?;
     assert_eq!(env.text("select total from report").await?, "2500");
     Ok(())

@@ -1,6 +1,7 @@
 //! Builds an example from the manual in an empty project outside the checkout, with the printed commands.
 
 pub(crate) mod newest;
+pub(crate) mod release;
 
 use std::fs;
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher, Hash};
@@ -16,36 +17,6 @@ const CRATE: &str = env!("CARGO_MANIFEST_DIR");
 const BUILD_OUTPUT: [&str; 8] =
     ["__pycache__", "bin", "dist", "jars", "node_modules", "obj", "target", "worker"];
 pub(crate) const SQL_FILES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../sql");
-
-/// An earlier release whose libraries are tested.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Release {
-    V0_4,
-    V0_5,
-    V0_6,
-    V0_7,
-    V0_8,
-    V0_9,
-    V0_10,
-    V0_11,
-    V0_12,
-}
-
-impl Release {
-    fn commit(self) -> &'static str {
-        match self {
-            Self::V0_4 => "4fbec4a7",
-            Self::V0_5 => "0867ab51",
-            Self::V0_6 => "f2b0323f",
-            Self::V0_7 => "98137d34",
-            Self::V0_8 => "9108245c",
-            Self::V0_9 => "60a74052",
-            Self::V0_10 => "94d75a5f",
-            Self::V0_11 => "1408b248",
-            Self::V0_12 => "e33b6a96",
-        }
-    }
-}
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Language {
@@ -116,7 +87,7 @@ pub(crate) struct Example {
 impl Example {
     /// Reads an example from a page, whose path is relative to this crate.
     pub(crate) fn read(page: &str, heading: &str) -> Result<Self> {
-        let text = fs::read_to_string(Path::new(CRATE).join(page))?;
+        let text = read_page(page)?;
         let (_, rest) = text
             .split_once(&format!("## {heading}\n"))
             .with_context(|| format!("find {heading} in {page}"))?;
@@ -159,17 +130,17 @@ impl Project {
         BUILT[language as usize].get_or_try_init(build).await.cloned()
     }
 
-    /// The same project with the library, example and driver of a release, which come from the Git history.
-    pub(crate) async fn of_release(language: Language, release: Release) -> Result<Self> {
-        static CHECKOUTS: [OnceCell<PathBuf>; 9] = [const { OnceCell::const_new() }; 9];
-        let commit = release.commit();
+    /// The same project with the library, example and driver of the latest release, which come from the Git history.
+    pub(crate) async fn of_release(language: Language) -> Result<Self> {
+        static CHECKOUT: OnceCell<PathBuf> = OnceCell::const_new();
+        let commit = release::COMMIT;
         let unpack = async || {
             let folder = Self::empty(None, commit).await?;
             let script = format!(r#"git -C "$DOCS/.." archive {commit} | tar -x"#);
             run(folder.shell(&script)).await?;
             anyhow::Ok(folder.root.join("project/crates/inbox"))
         };
-        let origin = CHECKOUTS[release as usize].get_or_try_init(unpack).await?;
+        let origin = CHECKOUT.get_or_try_init(unpack).await?;
         Self::with_driver(origin, language, &format!("{commit}-{}", language.names().0)).await
     }
 
@@ -314,6 +285,14 @@ impl Project {
     }
 }
 
+/// Reads a page whose path is relative to this crate.
+pub(crate) fn read_page(page: &str) -> Result<String> {
+    match page.strip_prefix("../../docs/") {
+        Some(name) if release::is_selected() => release::page(name),
+        _ => Ok(fs::read_to_string(Path::new(CRATE).join(page))?),
+    }
+}
+
 /// Runs a command to its end. The error contains its output.
 pub(crate) async fn run(mut command: Command) -> Result<()> {
     spawn_blocking(move || {
@@ -357,7 +336,8 @@ fn sources(origin: &Path, folder: &Path) -> Result<Vec<(PathBuf, Vec<u8>)>> {
 }
 
 fn project_root(name: &str) -> PathBuf {
-    std::env::temp_dir().join(format!("postrider-clients-{:x}/{name}", hash(CRATE)))
+    let prefix = if release::is_selected() { "released-" } else { "" };
+    std::env::temp_dir().join(format!("postrider-clients-{:x}/{prefix}{name}", hash(CRATE)))
 }
 
 fn hash(value: impl Hash) -> u64 {

@@ -35,12 +35,12 @@ async fn check_example(language: Language, page: &str, heading: &str) -> Result<
 }
 
 #[tokio::test]
-async fn pytest_example() -> Result<()> {
+pub(crate) async fn pytest_example() -> Result<()> {
     check_example(Language::Python, MANUAL, "pytest").await
 }
 
 #[tokio::test]
-async fn node_example() -> Result<()> {
+pub(crate) async fn node_example() -> Result<()> {
     check_example(Language::TypeScript, MANUAL, "Node.js").await
 }
 

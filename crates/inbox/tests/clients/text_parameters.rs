@@ -7,9 +7,7 @@ use testenv::install::Tool;
 use tokio::task::spawn_blocking;
 
 use crate::env::TestEnv;
-use crate::project::run;
-
-const MANUAL: &str = include_str!("../../../../docs/inbox.md");
+use crate::project::{read_page, run};
 
 /// Debian's Ruby, which may not be the first on `PATH`.
 const RUBY: &str = "/usr/bin/ruby";
@@ -24,9 +22,10 @@ database.exec(commit)
 "#;
 
 #[tokio::test]
-async fn the_first_claim_of_the_manual_accepts_any_body_from_ruby() -> Result<()> {
+pub(crate) async fn the_first_claim_of_the_manual_accepts_any_body_from_ruby() -> Result<()> {
     spawn_blocking(|| Tool::RUBY.require()).await??;
-    let statements = MANUAL.split("```").nth(1).and_then(|block| block.strip_prefix("sql\n"));
+    let manual = read_page("../../docs/inbox.md")?;
+    let statements = manual.split("```").nth(1).and_then(|block| block.strip_prefix("sql\n"));
     let statements = statements.context("find the manual's first example")?;
     let env = TestEnv::new().await?;
     let bodies: [&[u8]; 5] = [br#"{"a": "12\" pipe"}"#, br#"{"a": "C:\\"}"#, br"\x41", b"\0\xff", b""];

@@ -2,7 +2,6 @@
 
 use std::collections::HashMap;
 use std::pin::pin;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -48,16 +47,8 @@ pub(crate) struct Session {
     pub(crate) timeouts: ServerTimeouts,
     /// The task of [`Admin::start_heartbeat`], if it is running.
     pub(super) heartbeat: Mutex<JoinSet<()>>,
-    /// The value of [`HAS_ACKNOWLEDGEMENTS`] at login or at the latest inspection.
-    pub(crate) has_acknowledgements: AtomicBool,
     pub(super) driver: Driver,
 }
-
-/// An SQL condition that holds if `init` has installed `postrider.acknowledgement` and its functions. It needs no
-/// privilege.
-pub(crate) const HAS_ACKNOWLEDGEMENTS: &str = "exists (select from pg_catalog.pg_namespace n
-  join pg_catalog.pg_class c on c.relnamespace = n.oid and c.relname = 'acknowledgement'
-  join pg_catalog.pg_proc p on p.pronamespace = n.oid and p.proname = 'store_position' where n.nspname = 'postrider')";
 
 /// The timeout for short statements.
 pub(crate) const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
@@ -76,14 +67,34 @@ impl Admin {
         self.0.endpoint.to_string()
     }
 
+    /// The settings with which it connected.
+    pub fn server(&self) -> &Server {
+        &self.0.server
+    }
+
+    /// The driver's client, for statements that the other methods do not cover. Its calls have no timeout.
+    pub fn client(&self) -> &SqlClient {
+        &self.0.client
+    }
+
+    /// The encoding of the database.
+    pub fn encoding(&self) -> Encoding {
+        self.0.encoding
+    }
+
+    /// Whether the server can decode the WAL.
+    pub fn can_decode(&self) -> bool {
+        self.0.logical
+    }
+
+    /// The cluster and timeline at login. `None` on a standby, or if they could not be read.
+    pub fn primary(&self) -> Option<&Primary> {
+        self.0.primary.as_ref()
+    }
+
     /// The server's major version, such as 15.
     pub fn version(&self) -> u32 {
         self.0.version
-    }
-
-    /// Whether statements may use `postrider.acknowledgement`.
-    pub(crate) fn has_acknowledgements(&self) -> bool {
-        self.0.has_acknowledgements.load(Ordering::Relaxed)
     }
 
     /// Prepares a statement, unless the last call for the same `what` had the same text. The connection must not be pooled.
@@ -100,7 +111,7 @@ impl Admin {
     }
 
     /// Runs a statement whose only parameter is the slot name. Returns the number of affected rows.
-    pub(crate) async fn execute(
+    pub async fn execute(
         &self,
         what: &str,
         operation: Operation,
@@ -111,7 +122,7 @@ impl Admin {
     }
 
     /// Runs a statement with text parameters, and returns the number of rows that it affected.
-    pub(crate) async fn execute_with(
+    pub async fn execute_with(
         &self,
         what: &str,
         operation: Operation,
@@ -124,7 +135,7 @@ impl Admin {
     }
 
     /// Runs a query with text parameters.
-    pub(crate) async fn query(
+    pub async fn query(
         &self,
         what: &str,
         operation: Operation,
@@ -135,7 +146,7 @@ impl Admin {
     }
 
     /// Whether a query with text parameters returns a row.
-    pub(crate) async fn exists(
+    pub async fn exists(
         &self,
         what: &str,
         operation: Operation,
@@ -147,7 +158,7 @@ impl Admin {
     }
 
     /// Runs a query with nullable text parameters.
-    pub(crate) async fn query_nullable(
+    pub async fn query_nullable(
         &self,
         what: &str,
         operation: Operation,
@@ -158,7 +169,7 @@ impl Admin {
     }
 
     /// Runs a query with its own timeout and parameters of any type.
-    pub(crate) async fn query_within(
+    pub async fn query_within(
         &self,
         what: &str,
         operation: Operation,
@@ -170,18 +181,18 @@ impl Admin {
     }
 
     /// Begins a READ COMMITTED transaction, also through a pooler.
-    pub(crate) async fn begin(&self, what: &str) -> Result<(), Error> {
+    pub async fn begin(&self, what: &str) -> Result<(), Error> {
         self.with_timeout(what, Operation::Relay, QUERY_TIMEOUT, self.0.client.begin()).await
     }
 
     /// Ends a transaction with `commit` or `rollback`.
-    pub(crate) async fn end(&self, what: &str, command: &str) -> Result<(), Error> {
+    pub async fn end(&self, what: &str, command: &str) -> Result<(), Error> {
         self.with_timeout(what, Operation::Relay, COMMIT_TIMEOUT, self.0.client.end(command)).await
     }
 
     /// Runs `transaction`, and repeats it after a deadlock or a serialization failure. Within an enclosing transaction
     /// it runs once, because only the whole of that transaction can be repeated.
-    pub(crate) async fn retry_on_rollback<T, F>(&self, transaction: impl Fn() -> F) -> Result<T, Error>
+    pub async fn retry_on_rollback<T, F>(&self, transaction: impl Fn() -> F) -> Result<T, Error>
     where
         F: Future<Output = Result<T, Error>>,
     {
@@ -201,12 +212,12 @@ impl Admin {
     }
 
     /// Runs statements without parameters or results.
-    pub(crate) async fn batch(&self, what: &str, operation: Operation, sql: &str) -> Result<(), Error> {
+    pub async fn batch(&self, what: &str, operation: Operation, sql: &str) -> Result<(), Error> {
         self.with_timeout(what, operation, QUERY_TIMEOUT, self.0.client.batch_execute(sql)).await
     }
 
     /// Awaits a call of the client and classifies its error. `what` names the call in error messages.
-    pub(crate) async fn with_timeout<T>(
+    pub async fn with_timeout<T>(
         &self,
         what: &str,
         operation: Operation,
@@ -240,7 +251,7 @@ impl Admin {
             }
             Ok(Answer { value: Ok(answer), .. }) => Ok(answer),
             Ok(Answer { value: Err(e), .. }) => Err(self.classify(what, operation, &e).await),
-            Err(_) => Err(Error::Outage(format!("{what}: no answer within {} s", limit.as_secs()))),
+            Err(_) => Err(Error::Outage(format!("{what}: no answer within {} s", limit.as_secs()).into())),
         }
     }
 

@@ -24,8 +24,9 @@ impl Admin {
         let Endpoint::Tcp { address, name, encrypted: true } = &self.0.endpoint else {
             return Ok(Certificates::default());
         };
-        let outage =
-            |why: &dyn std::fmt::Display| Error::Outage(format!("read the certificate of {name}: {why}"));
+        let outage = |why: &dyn std::fmt::Display| {
+            Error::Outage(format!("read the certificate of {name}: {why}").into())
+        };
         let secrets = server.secrets(&self.0.endpoint).await.map_err(|e| outage(&e))?;
         let Some(config) = secrets.tls else { return Ok(Certificates::default()) };
         let handshake = async {

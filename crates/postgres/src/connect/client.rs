@@ -15,13 +15,13 @@ use tokio::sync::Mutex;
 use tokio_postgres::types::{ToSql, Type};
 use tokio_postgres::{Client, Error, Row};
 
-pub(crate) use super::primary_client::Parameter;
+pub use super::primary_client::Parameter;
 use super::primary_client::PrimaryClient;
 
 type Parameters<'a> = &'a [Parameter<'a>];
 
 /// Declares each of the values as `text`.
-pub(crate) fn text_parameters(values: &[impl ToSql + Sync]) -> Vec<Parameter<'_>> {
+pub fn text_parameters(values: &[impl ToSql + Sync]) -> Vec<Parameter<'_>> {
     values.iter().map(|value| (value as _, Type::TEXT)).collect()
 }
 
@@ -32,10 +32,12 @@ pub(crate) struct TemporaryFunctions {
     pub(crate) drop: &'static str,
 }
 
-pub(crate) struct SqlClient {
+/// Sends statements over a direct connection or through a pooler.
+pub struct SqlClient {
     /// For callers that manage their own transaction, or that require a direct connection.
     pub(crate) raw: PrimaryClient,
-    pub(crate) pooled: bool,
+    /// Whether a pooler may give each transaction another session.
+    pub pooled: bool,
     /// Begins a transaction on a pooled connection and applies the session settings to it.
     pooled_begin: String,
     in_transaction: AtomicBool,
@@ -71,7 +73,7 @@ impl SqlClient {
     }
 
     /// Passes each row to `visit` as it arrives, so that the result need not fit in memory.
-    pub(crate) async fn for_each_row(&self, sql: &str, mut visit: impl FnMut(Row)) -> Result<(), Error> {
+    pub async fn for_each_row(&self, sql: &str, mut visit: impl FnMut(Row)) -> Result<(), Error> {
         let statement = async {
             let mut rows = pin!(self.raw.query_typed_raw(sql, std::iter::empty::<Parameter<'_>>()).await?);
             while let Some(row) = rows.try_next().await? {
@@ -86,7 +88,8 @@ impl SqlClient {
         self.run(sql, Box::pin(self.raw.execute_typed(sql, parameters))).await
     }
 
-    pub(crate) async fn batch_execute(&self, sql: &str) -> Result<(), Error> {
+    /// Runs one or more statements that have no parameters.
+    pub async fn batch_execute(&self, sql: &str) -> Result<(), Error> {
         self.run(sql, Box::pin(self.raw.batch_execute(sql))).await
     }
 
@@ -122,7 +125,7 @@ impl SqlClient {
     }
 
     /// Ends the transaction with `commit` or `rollback`.
-    pub(crate) async fn end(&self, command: &str) -> Result<(), Error> {
+    pub async fn end(&self, command: &str) -> Result<(), Error> {
         self.in_transaction.store(false, Ordering::Relaxed);
         let must_drop = self.must_drop_functions.swap(false, Ordering::Relaxed) && command == "commit";
         let dropped =
@@ -141,7 +144,7 @@ impl SqlClient {
     }
 
     /// The statements that [`Self::begin`] runs.
-    pub(crate) fn begin_sql(&self) -> String {
+    pub fn begin_sql(&self) -> String {
         if !self.pooled {
             return "begin isolation level read committed".to_owned();
         }

@@ -127,7 +127,6 @@ fn cancel_requests() -> MutexGuard<'static, JoinSet<()>> {
 
 impl Server {
     /// Waits until the statements of all dropped connections are cancelled. Call it before the runtime shuts down.
-    #[doc(hidden)]
     pub async fn finish_cancel_requests() {
         // An aborted task drops its connections only when the runtime next schedules it.
         tokio::task::yield_now().await;

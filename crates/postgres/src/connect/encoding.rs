@@ -2,7 +2,7 @@
 
 /// A class of `server_encoding` values.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Encoding {
+pub enum Encoding {
     /// UTF8.
     Utf8,
     /// `SQL_ASCII`, which accepts arbitrary bytes.

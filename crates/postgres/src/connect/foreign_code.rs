@@ -3,14 +3,15 @@
 //! Such a function runs inside Postrider's statement, with its role and its session settings. The SQLSTATE then says
 //! nothing about Postrider's own objects, so none of the usual advice applies.
 
-use tokio_postgres::error::{DbError, SqlState as Code};
+use tokio_postgres::error::{DbError, SqlState};
 
-use crate::error::{Condition, Error, FIX_PREFIX, SqlState};
+use crate::error::{Error, FIX_PREFIX};
 use crate::sql::quote::quoted;
 use crate::sql::schema;
 
 /// The errors for a name that was not found.
-const UNDEFINED: [Code; 3] = [Code::UNDEFINED_TABLE, Code::UNDEFINED_FUNCTION, Code::UNDEFINED_OBJECT];
+const UNDEFINED: [SqlState; 3] =
+    [SqlState::UNDEFINED_TABLE, SqlState::UNDEFINED_FUNCTION, SqlState::UNDEFINED_OBJECT];
 
 /// The function of the server that raises the error about row-level security, in every language.
 pub(super) const ROW_SECURITY_ROUTINE: &str = "check_enable_rls";
@@ -68,10 +69,9 @@ impl<'a> ForeignError<'a> {
             text += "; Postrider's sessions turn row_security off";
             fix = Some(format!("alter function {function} set row_security = on"));
         }
-        match (fix, SqlState::parse(code)) {
-            (Some(fix), _) => Error::Outage(format!("{text} (SQLSTATE {code}){FIX_PREFIX}{fix}")),
-            (None, Some(code)) => Error::with_condition(Condition::Server(code), text),
-            (None, None) => Error::Outage(text),
+        match fix {
+            Some(fix) => Error::Outage(format!("{text} (SQLSTATE {code}){FIX_PREFIX}{fix}").into()),
+            None => Error::reported(text, code),
         }
     }
 

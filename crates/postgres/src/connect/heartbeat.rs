@@ -14,7 +14,7 @@ const INTERVAL: Duration = Duration::from_secs(1);
 
 impl Admin {
     /// Sends an empty query whenever the connection is unused, until it is closed or [`Self::stop_heartbeat`] is called.
-    pub(crate) fn start_heartbeat(&self) {
+    pub fn start_heartbeat(&self) {
         let mut task = self.0.heartbeat.lock().unwrap_or_else(PoisonError::into_inner);
         if task.is_empty() {
             task.spawn(beat(Arc::downgrade(&self.0)));

@@ -15,7 +15,7 @@ use super::server::{Host, Server, Writable};
 use super::socket::Endpoint;
 use super::sqlstate::Operation;
 use super::timeline::Primary;
-use crate::error::{Condition, Error};
+use crate::error::{Error, Outage};
 
 /// How long the other hosts may take once a primary has answered. A slower host on a higher timeline is found
 /// later by [`Admin::wait_until_superseded`].
@@ -48,16 +48,21 @@ impl Admin {
         for result in probe(server).await {
             match result.and_then(|login| Ok(Login { admin: login.admin.unless_superseded()?, ..login })) {
                 Ok(login) => best = best.or(Some(login)),
-                Err(outage @ Error::Outage(_)) => outages.push(outage),
+                Err(Error::Outage(outage)) => outages.push(outage),
                 Err(other) => problem = problem.or(Some(other)),
             }
         }
-        // The combined error has the SQLSTATE of its last part, and a standby relay must recognize a connection limit.
-        outages.sort_by_key(Error::is_too_many_connections);
-        let outages: Vec<_> = outages.iter().map(Error::to_string).collect();
+        // The combined outage has the condition of its last part, and a standby relay must recognize a connection limit.
+        outages.sort_by_key(Outage::is_too_many_connections);
+        let outage = outages
+            .into_iter()
+            .reduce(|earlier, last| Outage { message: format!("{earlier}; {last}"), ..last });
         // A rejection is fatal only if every host answered, because an unreachable one might accept the login.
         best.ok_or_else(|| {
-            problem.filter(|_| outages.is_empty()).unwrap_or_else(|| Error::Outage(outages.join("; ")))
+            outage
+                .map(Error::Outage)
+                .or(problem)
+                .unwrap_or_else(|| Error::outage("connect", "there is no host"))
         })
     }
 
@@ -106,12 +111,8 @@ impl Admin {
         }
     }
 
-    /// Whether the connection string lists hosts besides this one.
-    pub fn has_other_hosts(&self) -> bool {
-        self.other_hosts().next().is_some()
-    }
-
-    pub(crate) fn other_hosts(&self) -> impl Iterator<Item = &Host> {
+    /// The hosts of the connection string, except the connected one.
+    pub fn other_hosts(&self) -> impl Iterator<Item = &Host> {
         self.0.server.hosts.iter().filter(|host| !self.is_connected_to(host))
     }
 
@@ -128,7 +129,7 @@ impl Admin {
     }
 
     /// Connects to `host` whether it is a primary or a standby.
-    pub(crate) async fn connect_any_role(server: &Server, host: &Host) -> Result<Admin, Error> {
+    pub async fn connect_any_role(server: &Server, host: &Host) -> Result<Admin, Error> {
         let mut server = server.clone();
         server.writable = Writable::NotRequired;
         Self::connect_host(&server, host).await
@@ -143,10 +144,10 @@ impl Admin {
         let Some(primary) = &self.0.primary else { return Ok(self) };
         let timelines = &self.0.server.timelines;
         if timelines.pinned.as_ref().is_some_and(|pinned| !pinned.has_timeline_of(primary)) {
-            return Err(Error::with_condition(
-                Condition::SessionOver,
-                format!("{} is now another cluster or timeline", self.endpoint()),
-            ));
+            return Err(Error::session_over(format!(
+                "{} is now another cluster or timeline",
+                self.endpoint()
+            )));
         }
         match timelines.record(primary) {
             highest if highest > primary.timeline => Err(Error::Outage(format!(
@@ -154,22 +155,18 @@ impl Admin {
                  back on purpose, restart the relay",
                 self.endpoint(),
                 primary.timeline
-            ))),
+            ).into())),
             _ => Ok(self),
         }
     }
 }
 
 /// The consequence of a second primary, and what to do about it.
-pub(crate) const TWO_PRIMARIES: &str = "the relay reads only the first, so events written to the second are not \
+pub const TWO_PRIMARIES: &str = "the relay reads only the first, so events written to the second are not \
     delivered; shut the second down, or rewind it and make it a standby";
 
-pub(crate) fn describe_two_primaries(
-    endpoint: &str,
-    ours: &Primary,
-    host: &Host,
-    theirs: &Primary,
-) -> String {
+/// The message for two servers that both accept writes.
+pub fn describe_two_primaries(endpoint: &str, ours: &Primary, host: &Host, theirs: &Primary) -> String {
     let (first, second) = (ours.timeline, theirs.timeline);
     format!("there are two primaries, {endpoint} on timeline {first} and {host} on timeline {second}")
 }

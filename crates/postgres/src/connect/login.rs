@@ -1,19 +1,18 @@
 //! Logs in to one host: tries its addresses and encryption modes, and checks the resulting session.
 
 use std::net::SocketAddr;
-use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 
 use futures_util::future::BoxFuture;
-use postrider_credentials::internal::advice_for;
+use postrider_credentials::advice_for;
 use postrider_credentials::libpq::{SslMode as TlsMode, warn_unencrypted};
 use tokio::time::timeout;
 use tokio_postgres::config::{SslMode, SslNegotiation};
 use tokio_postgres::error::SqlState;
 use tokio_postgres::{CancelToken, Client};
 
-use super::admin::{Admin, HAS_ACKNOWLEDGEMENTS, Session};
+use super::admin::{Admin, Session};
 use super::channel_binding::Preconnected;
 use super::client::SqlClient;
 use super::driver::{Driver, send_cancel_request};
@@ -31,7 +30,7 @@ use crate::sql::checkpoint::Checkpoints;
 impl Admin {
     /// Tries each address of one host.
     pub(super) async fn connect_host(server: &Server, host: &Host) -> Result<Admin, Error> {
-        let mut last = Error::Outage(format!("connect to {host}: it has no address"));
+        let mut last = Error::Outage(format!("connect to {host}: it has no address").into());
         for endpoint in addresses(server, host).await? {
             for (attempt, &encrypted) in encryption_attempts(server, &endpoint).iter().enumerate() {
                 let endpoint = endpoint.clone().with_tls(encrypted);
@@ -60,7 +59,7 @@ impl Admin {
     }
 
     /// Opens another connection to the same address, with the same encryption.
-    pub(crate) async fn second_connection(&self) -> Result<Admin, Error> {
+    pub async fn second_connection(&self) -> Result<Admin, Error> {
         login(&self.0.server, self.0.endpoint.clone()).await.map_err(|failed| failed.error)
     }
 }
@@ -88,7 +87,7 @@ impl LoginFailure {
     }
 
     fn outage(endpoint: &Endpoint, why: impl std::fmt::Display) -> LoginFailure {
-        Self::new(Error::Outage(format!("connect to {endpoint}: {why}")))
+        Self::new(Error::Outage(format!("connect to {endpoint}: {why}").into()))
     }
 
     fn pooler(server: &Server, endpoint: &Endpoint) -> LoginFailure {
@@ -103,7 +102,7 @@ impl LoginFailure {
                 && error.code() == Some(&SqlState::INVALID_AUTHORIZATION_SPECIFICATION),
             no_tls: false,
             error: match advice_for(error) {
-                Some(advice) => Error::Outage(format!("{what}: {}; {advice}", chain(error))),
+                Some(advice) => Error::Outage(format!("{what}: {}; {advice}", chain(error)).into()),
                 None => sqlstate::sql(&what, Operation::Connect, error, server),
             },
         }
@@ -113,6 +112,12 @@ impl LoginFailure {
         let advice = match error {
             SocketError::Tls(_) if server.ssl_mode() == TlsMode::Prefer => {
                 "; to connect without encryption, set sslmode=disable"
+            }
+            SocketError::Tls(_) if server.is_verification_implied() => {
+                "; sslrootcert without sslmode means verify-full, whereas sslmode=verify-ca does not check the host name"
+            }
+            SocketError::TlsDeclined if server.is_verification_implied() => {
+                "; sslrootcert without sslmode means verify-full; to connect without encryption, set sslmode=disable"
             }
             _ => "",
         };
@@ -158,7 +163,7 @@ async fn try_login(server: &Server, endpoint: Endpoint, pooled: bool) -> Result<
     timeouts.apply(&client, &endpoint.to_string(), pooled).await.map_err(failed)?;
     let begin = format!("{}; {}", session_settings::begin_with_local_settings(), timeouts.statements(true));
     let client = SqlClient::new(client, pooled, begin);
-    let SessionFacts { logical, version, encoding, has_acknowledgements, .. } = facts;
+    let SessionFacts { logical, version, encoding, .. } = facts;
     let primary = identify_primary(&client, server, logical).await.map_err(failed)?;
     let session = Session {
         server: server.clone(),
@@ -173,7 +178,6 @@ async fn try_login(server: &Server, endpoint: Endpoint, pooled: bool) -> Result<
         idle: IdleTimer::new(),
         timeouts,
         heartbeat: Mutex::default(),
-        has_acknowledgements: AtomicBool::new(has_acknowledgements),
         driver,
     };
     Ok(Admin(Arc::new(session)))
@@ -257,7 +261,6 @@ struct SessionFacts {
     encoding: Encoding,
     /// See [`Session::logical`].
     logical: bool,
-    has_acknowledgements: bool,
     /// The result of [`ServerTimeouts::inherited_sql`].
     timeouts: String,
 }
@@ -271,7 +274,7 @@ impl SessionFacts {
                current_setting('server_encoding'), current_setting('wal_level') = 'logical'
                  or (current_setting('effective_wal_level', true) is not null and current_setting('wal_level') = 'replica'
                      and to_regproc('aurora_version') is null),
-               {HAS_ACKNOWLEDGEMENTS} as has_acknowledgements, {} as timeouts, {}",
+               {} as timeouts, {}",
             ServerTimeouts::inherited_sql(),
             if pooled { "null" } else { session_settings::AFTER_LOGIN }
         );
@@ -283,7 +286,6 @@ impl SessionFacts {
             has_options: row.get(3),
             encoding: Encoding::of(row.get(4)),
             logical: row.get(5),
-            has_acknowledgements: row.get("has_acknowledgements"),
             timeouts: row.get("timeouts"),
         })
     }
@@ -377,8 +379,8 @@ async fn addresses(server: &Server, host: &Host) -> Result<Vec<Endpoint>, Error>
             let looked_up = timeout(server.connect_timeout, tokio::net::lookup_host((name.as_str(), *port)));
             match looked_up.await {
                 Ok(Ok(found)) => Ok(found.map(|address| tcp(name, address)).collect()),
-                Ok(Err(e)) => Err(Error::Outage(format!("look up {name}: {e}"))),
-                Err(_) => Err(Error::Outage(format!("look up {name}: no answer in time"))),
+                Ok(Err(e)) => Err(Error::Outage(format!("look up {name}: {e}").into())),
+                Err(_) => Err(Error::Outage(format!("look up {name}: no answer in time").into())),
             }
         }
     }

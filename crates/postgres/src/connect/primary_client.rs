@@ -8,7 +8,7 @@ use tokio_postgres::types::{BorrowToSql, ToSql, Type};
 use tokio_postgres::{Client, Error, Row, RowStream, SimpleQueryMessage, Statement};
 
 /// A statement parameter and its type.
-pub(crate) type Parameter<'a> = (&'a (dyn ToSql + Sync), Type);
+pub type Parameter<'a> = (&'a (dyn ToSql + Sync), Type);
 
 /// The methods of [`Client`] that Postrider uses.
 pub(crate) struct PrimaryClient(pub(super) Client);

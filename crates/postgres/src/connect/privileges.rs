@@ -67,7 +67,7 @@ pub(crate) fn grants_of(missing: &[&TablePrivilege], role: &str) -> Vec<String> 
 }
 
 /// The statements that grant the additional privileges of a polling relay.
-pub(crate) fn polling_grants(role: &str) -> Vec<String> {
+pub fn polling_grants(role: &str) -> Vec<String> {
     vec![
         grant(&["select", "update"], "poller", role),
         grant(&["select", "delete"], "captured", role),

@@ -5,7 +5,7 @@ use super::sqlstate::Operation;
 use crate::error::Error;
 
 /// The name under which a rehearsal writes rows of its own. No slot can have it.
-pub(crate) const SCRATCH_SLOT: &str = "postrider doctor";
+pub const SCRATCH_SLOT: &str = "postrider doctor";
 
 /// The limit for each statement. It is above `lock_timeout`, so that a lock is reported as such, and below the client's
 /// timeout.
@@ -18,7 +18,7 @@ const SAFEGUARDS: &str = "set local idle_in_transaction_session_timeout = '3s';
 
 impl Admin {
     /// Runs `work` in a transaction, runs the deferred triggers and constraints as a commit would, and rolls back.
-    pub(crate) async fn rehearse<T>(
+    pub async fn rehearse<T>(
         &self,
         what: &str,
         work: impl Future<Output = Result<T, Error>>,
@@ -41,7 +41,7 @@ impl Admin {
 }
 
 /// Fails unless a statement that was to change one row of `table` has done so.
-pub(crate) fn require_effect(what: &str, table: impl std::fmt::Display, rows: u64) -> Result<(), Error> {
+pub fn require_effect(what: &str, table: impl std::fmt::Display, rows: u64) -> Result<(), Error> {
     if rows == 1 {
         return Ok(());
     }

@@ -4,10 +4,9 @@ use std::fmt;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
-use postrider_credentials::Password;
-use postrider_credentials::internal::Keepalive;
-pub(crate) use postrider_credentials::libpq::Host;
+pub use postrider_credentials::libpq::Host;
 use postrider_credentials::libpq::{Settings, SslMode, UrlError};
+use postrider_credentials::{Keepalive, Password};
 use rustls::ClientConfig;
 use tokio_postgres::config::ChannelBinding;
 
@@ -18,8 +17,10 @@ use crate::connect::timeline::Timelines;
 #[derive(Clone)]
 pub struct Server {
     pub(crate) hosts: Vec<Host>,
-    pub(crate) user: String,
-    pub(crate) database: String,
+    /// The role to log in as.
+    pub user: String,
+    /// The name of the database.
+    pub database: String,
     pub(crate) application_name: String,
     pub(crate) options: Option<String>,
     /// The timeout per attempt, from the first packet to the end of the login.
@@ -102,7 +103,6 @@ impl Server {
     }
 
     /// Names the option from which the URL came, for the message that refuses a standby or a read-only session.
-    #[doc(hidden)]
     #[must_use]
     pub fn with_url_name(self, url_name: &'static str) -> Server {
         Server { url_name, ..self }
@@ -123,7 +123,6 @@ impl Server {
 
     /// Lets statements run for as long as this process waits for them. While one is running, `on_slow_call` is called now
     /// and then with its purpose and its duration. TCP keepalives still detect a lost server.
-    #[doc(hidden)]
     #[must_use]
     pub fn without_deadlines(self, on_slow_call: fn(&str, Duration)) -> Server {
         Server { on_slow_call: Some(on_slow_call), ..self }
@@ -131,7 +130,6 @@ impl Server {
 
     /// Describes the problem while the address of the latest session keeps leading to another primary. It is found by
     /// [`Admin::wait_until_superseded`](crate::Admin::wait_until_superseded).
-    #[doc(hidden)]
     pub fn stray_address(&self) -> Option<String> {
         self.timelines.stray_address()
     }
@@ -153,6 +151,11 @@ impl Server {
         self.settings.tls.mode
     }
 
+    /// Whether the mode is `verify-full` only because `sslrootcert` is set.
+    pub(super) fn is_verification_implied(&self) -> bool {
+        self.ssl_mode() == SslMode::VerifyFull && self.settings.get("sslmode").is_none()
+    }
+
     /// The role that logs in.
     pub fn user(&self) -> &str {
         &self.user
@@ -164,7 +167,6 @@ impl Server {
     }
 
     /// The name and port of each host whose addresses have to be looked up.
-    #[doc(hidden)]
     pub fn host_names(&self) -> impl Iterator<Item = (&str, u16)> {
         self.hosts.iter().filter_map(|host| match host {
             Host::Tcp(name, None, port) => Some((name.as_str(), *port)),

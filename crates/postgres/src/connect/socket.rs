@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use pgwire_replication::protocol::framing::write_ssl_request;
-use postrider_credentials::internal::{Keepalive, advice_for};
+use postrider_credentials::{Keepalive, advice_for};
 use rustls::ClientConfig;
 use rustls_pki_types::ServerName;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite};

@@ -5,12 +5,12 @@ mod advice;
 use crate::connect::foreign_code::{ForeignError, ROW_SECURITY_ROUTINE};
 use crate::connect::server::Server;
 use crate::connect::wire::WireError;
-use crate::error::{Condition, Error, FatalProblem, Reason, SqlState, is_row_security_error, mentions};
+use crate::error::{Error, FatalProblem, Reason, is_row_security_error, mentions};
 use crate::sql::quote::quoted;
 
 /// What the session was doing. It determines which grants are suggested for SQLSTATE 42501.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Operation {
+pub enum Operation {
     /// Logging in for SQL.
     Connect,
     /// Logging in for replication, or using a slot.
@@ -115,7 +115,7 @@ fn fatal_reason(operation: Operation, code: &str) -> Option<Reason> {
 }
 
 /// Ends the explanation of each problem that makes logical replication unavailable.
-pub(crate) const POLLING_HINT: &str =
+pub const POLLING_HINT: &str =
     "if you cannot change that, postrider init --source polling works without logical replication";
 
 /// The problem for a connection that goes through a pooler.
@@ -185,7 +185,7 @@ pub(crate) fn sql(what: &str, operation: Operation, error: &tokio_postgres::Erro
 }
 
 /// Classifies a failure of a replication connection.
-pub(crate) fn replication(what: &str, error: &WireError, server: &Server) -> Error {
+pub fn replication(what: &str, error: &WireError, server: &Server) -> Error {
     match error {
         WireError::Server { code, message } => refused(what, Operation::Replicate, code, message, server),
         WireError::Connection(cause) => Error::outage(what, cause),
@@ -199,19 +199,17 @@ pub(crate) fn refused(what: &str, operation: Operation, code: &str, message: &st
 
 fn classify(what: &str, operation: Operation, refusal: Refusal<'_>, server: &Server) -> Error {
     let Refusal { code, message, .. } = refusal;
-    let description = format!("{what}: {message} (SQLSTATE {code})");
     // The message about a missing column does not name its table.
     let is_other_table = matches!(code, "42P01" | "3F000") && !mentions(message, "postrider");
     let Some(reason) = fatal_reason(operation, code).filter(|_| !is_other_table) else {
-        return match (meaning(code), SqlState::parse(code)) {
+        return match meaning(code) {
             // DDL has this SQLSTATE for a table that is in use.
-            (Meaning::Standby, _) if operation != Operation::Create => Error::Standby { pid: None },
-            (_, Some(code)) => Error::with_condition(Condition::Server(code), format!("{what}: {message}")),
-            (_, None) => Error::Outage(description),
+            Meaning::Standby if operation != Operation::Create => Error::Standby { pid: None },
+            _ => Error::reported(format!("{what}: {message}"), code),
         };
     };
     let (why, fixes) = advice::advise(reason, operation, refusal, server);
-    FatalProblem::new(reason, description, why).fixes(fixes).into()
+    FatalProblem::new(reason, format!("{what}: {message} (SQLSTATE {code})"), why).fixes(fixes).into()
 }
 
 /// The explanation for a transaction that the server cannot send.

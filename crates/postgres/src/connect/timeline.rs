@@ -8,7 +8,7 @@ use super::client::SqlClient;
 
 /// A running primary.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Primary {
+pub struct Primary {
     pub(crate) system_identifier: i64,
     pub(crate) timeline: i32,
     /// Distinguishes two servers on the same timeline from one server with two addresses.

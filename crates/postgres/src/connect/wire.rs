@@ -10,17 +10,24 @@ use pgwire_replication::protocol::{BackendMessage, ErrorFields};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
 use tokio::time::Instant;
 
+use crate::error::Error;
+
 /// Far more than any message of a login needs.
 const LOGIN_MESSAGE_MAX: usize = 64 * 1024;
 /// How often the same warning is logged. A walsender that waits for a standby's slot warns whenever it wakes up.
 const REPEAT_WARNING_AFTER: Duration = Duration::from_secs(60);
 
 /// Why a replication connection failed.
-#[derive(Debug, thiserror::Error)]
-pub(crate) enum WireError {
+#[derive(Clone, Debug, thiserror::Error)]
+pub enum WireError {
     /// The server sent an `ErrorResponse`.
     #[error("{message} (SQLSTATE {code})")]
-    Server { code: String, message: String },
+    Server {
+        /// The SQLSTATE.
+        code: String,
+        /// The primary message.
+        message: String,
+    },
     /// The connection could not be opened or was lost, or the server broke the protocol.
     #[error("{0}")]
     Connection(String),
@@ -29,6 +36,14 @@ pub(crate) enum WireError {
 impl WireError {
     pub(crate) fn connection(cause: impl std::fmt::Display) -> Self {
         Self::Connection(cause.to_string())
+    }
+
+    /// Treats the failure as an outage of the operation `what`, whatever its SQLSTATE is.
+    pub(crate) fn into_outage(self, what: &str) -> Error {
+        match self {
+            Self::Server { code, message } => Error::reported(format!("{what}: {message}"), &code),
+            Self::Connection(cause) => Error::outage(what, cause),
+        }
     }
 }
 

@@ -1,6 +1,6 @@
 //! Reads how far a relay has acknowledged its events.
 
-use postrider_relay::{Lsn, Position};
+use postrider_relay::Lsn;
 
 use crate::connect::admin::Admin;
 use crate::error::Error;
@@ -36,30 +36,5 @@ impl Acknowledged {
     pub(super) fn complete_below(self) -> Lsn {
         let unfinished = self.backfill.filter(|(_, done)| *done < u64::from(u32::MAX));
         unfinished.map_or(self.below, |(lsn, _)| lsn.min(self.below))
-    }
-
-    /// Whether the event at `position` is acknowledged.
-    pub(super) fn contains(self, position: Position) -> bool {
-        match self.backfill {
-            Some((lsn, done)) if lsn == position.commit_lsn => u64::from(position.index) < done,
-            _ => position.commit_lsn < self.below,
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_rows_of_a_backfill_are_acknowledged_by_their_number() {
-        let acknowledged = Acknowledged { below: Lsn(100), backfill: Some((Lsn(99), 200)) };
-        for (lsn, index, expected) in [(99, 199, true), (99, 200, false), (98, 500, true), (100, 0, false)] {
-            assert_eq!(
-                acknowledged.contains(Position { commit_lsn: Lsn(lsn), index }),
-                expected,
-                "{lsn} {index}"
-            );
-        }
     }
 }

@@ -1,6 +1,6 @@
 //! Compares receipts with their rows, and marks those that still have the content that was sent.
 
-use postrider_relay::internal::RowKey;
+use postrider_relay::RowKey;
 use tokio_postgres::Row;
 
 use super::budget::Budget;
@@ -10,12 +10,11 @@ use super::row::key::{Lookup, TableKey};
 use super::table::{Table, place};
 use super::write::write_marks;
 use crate::error::Error;
-use crate::preflight::schema_level::SchemaLevel;
 use crate::sql::quote::{literal, quoted};
 
-/// Returns a row if a relay other than $1 may read the table with OID $2. An old schema lacks the column `coverage`.
+/// Returns a row if a relay other than $1 may read the table with OID $2.
 const IS_SHARED: &str = "select from postrider.relay r
-    where r.slot <> $1 and (to_jsonb(r) -> 'coverage' -> 'relations' ? $2) is not false";
+    where r.slot <> $1 and (r.coverage -> 'relations' ? $2) is not false";
 
 /// What a row is to a receipt with its key. If several rows have that key, the greatest value counts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -90,16 +89,9 @@ async fn search_statement(
 ) -> Result<String, Error> {
     let Table { admin, target, outbox, mark, .. } = table;
     let is_own = format!("x.slot = {}", literal(target.slot()));
-    let (is_stored, is_tracked) = if SchemaLevel::read(admin).await? >= SchemaLevel::RECEIPTS {
-        let current = table.key.as_ref().unwrap_or(key);
-        let is_stored_here = current.is_named_in("quarantine", &is_own);
-        (
-            key.is_named_in("quarantine", "true"),
-            format!("({} or {is_stored_here})", current.has_receipt(target.slot())),
-        )
-    } else {
-        ("false".to_owned(), "false".to_owned())
-    };
+    let (is_stored, current) = (key.is_named_in("quarantine", "true"), table.key.as_ref().unwrap_or(key));
+    let is_tracked =
+        format!("({} or {})", current.has_receipt(target.slot()), current.is_named_in("quarantine", &is_own));
     // A receipt says nothing about another relay, and one that was taken from the table may name a pending event.
     let is_shared = !table.query(IS_SHARED, &[target.slot(), &outbox.oid.to_string()]).await?.is_empty();
     let is_from_events = example.hash.is_some();

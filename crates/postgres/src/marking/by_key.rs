@@ -3,8 +3,7 @@
 //! If the key finds no row with that content, the relay also looks for the event's id, unless that is part of the key.
 //! Without an index on the id or on the unmarked rows, this scans the table once for each such batch.
 
-use postrider_relay::Role;
-use postrider_relay::internal::RowKey;
+use postrider_relay::{Role, RowKey};
 
 use super::apply::apply;
 use super::budget::Budget;

@@ -9,7 +9,6 @@ use serde_json::{Map, Value, json};
 use crate::connect::admin::Admin;
 use crate::connect::sqlstate::Operation;
 use crate::error::Error;
-use crate::preflight::schema_level::SchemaLevel;
 
 const WHAT: &str = "record which rows are left out";
 const READ: &str =
@@ -96,11 +95,8 @@ pub(crate) struct History {
 }
 
 impl History {
-    /// Returns `None` if the relay is not recorded, or the schema lacks the column.
+    /// Returns `None` if the relay is not recorded.
     pub(crate) async fn read(admin: &Admin, slot: &str) -> Result<Option<Self>, Error> {
-        if SchemaLevel::read(admin).await? < SchemaLevel::SCHEDULING {
-            return Ok(None);
-        }
         let row = admin.query(WHAT, Operation::Relay, READ, &[slot]).await?.pop();
         let history = row.map(|row| Self::parse(row.get("skipped"), row.get("had_backfill")));
         history.transpose().map_err(|error| Error::outage(WHAT, error))

@@ -2,8 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use postrider_relay::RowFilter;
-use postrider_relay::internal::ShellCommand;
+use postrider_relay::{RowFilter, ShellCommand};
 use serde::Serialize;
 use tokio_postgres::Row;
 
@@ -111,7 +110,7 @@ impl LeftOut {
         target: &RelayTarget,
         filter: Option<&RowFilter>,
     ) -> Result<Vec<Self>, Error> {
-        if target.marking().is_none() {
+        if target.marking.is_none() {
             return Ok(Vec::new());
         }
         let Some(history) = History::read(admin, target.slot()).await?.filter(History::has_undecided_rows)
@@ -171,7 +170,7 @@ pub async fn give_up_left_out_rows(
     target: &RelayTarget,
     filter: Option<&RowFilter>,
 ) -> Result<(), Error> {
-    if target.marking().is_some() {
+    if target.marking.is_some() {
         follow(admin, target).await?;
     }
     History::update(admin, target.slot(), History::give_up).await?;

@@ -3,18 +3,16 @@
 use std::time::{Duration, Instant};
 
 use postrider_relay::RowFilter;
-use postrider_relay::internal::SentRow;
 
 use super::acknowledged::Acknowledged;
 use super::budget::Budget;
 use super::history::History;
-use super::inference::Inference;
 use super::outcome::Outcome;
 use super::progress::RelayProgress;
 use super::queue::{Batch, Cursor, Retry};
-use super::receipts::{BATCH, Unmarked, keeps_receipts};
+use super::receipts::{BATCH, Unmarked, require_receipts};
 use super::table::Table;
-use super::{WHAT, by_key, catch_up, receipts, selection, stored_events};
+use super::{WHAT, by_key, catch_up, inference, receipts, selection, stored_events};
 use crate::connect::admin::Admin;
 use crate::error::Error;
 use crate::prune::retry::SETTINGS;
@@ -44,7 +42,6 @@ pub struct Marker {
     /// The tables that the session reads, which can be more than the configured ones.
     session_tables: Vec<TableName>,
     cursor: Cursor,
-    inference: Inference,
     progress: RelayProgress,
     /// A pass has checked the tables and the stored events without an error.
     is_prepared: bool,
@@ -62,11 +59,6 @@ impl Marker {
         Self { session_tables: session.tables().to_vec(), ..Self::default() }
     }
 
-    /// Takes rows in place of [`receipts::write_receipts`], while [`keeps_receipts`] is false.
-    pub fn remember(&mut self, rows: impl IntoIterator<Item = SentRow>) {
-        self.inference.remember(rows);
-    }
-
     /// The number of rows whose receipts were dropped since the last call, even by a pass that has failed afterwards.
     pub fn take_left_out_count(&mut self) -> u64 {
         std::mem::take(&mut self.left_out)
@@ -75,12 +67,10 @@ impl Marker {
     /// Whether a receipt or an operator's decision is waiting for a pass. This does not read the outbox.
     pub async fn has_work(&mut self, admin: &Admin, target: &RelayTarget) -> Result<bool, Error> {
         Ok(!self.is_prepared
-            || self.inference.has_remembered_rows()
-            || keeps_receipts(admin).await?
-                && (self.cursor.has_receipts(admin, target.slot()).await?
-                    || History::read(admin, target.slot())
-                        .await?
-                        .is_some_and(|history| catch_up::is_due(&history, target))))
+            || self.cursor.has_receipts(admin, target.slot()).await?
+            || History::read(admin, target.slot())
+                .await?
+                .is_some_and(|history| catch_up::is_due(&history, target)))
     }
 
     /// Whether the relay's record says that it has left out rows, so that [`super::LeftOut::find`] is worth a scan.
@@ -99,40 +89,35 @@ impl Marker {
     ) -> Result<Pass, Error> {
         admin.set(WHAT, SETTINGS).await?;
         self.progress.begin_pass(is_last);
-        let (has_receipts, mut pass) = (keeps_receipts(admin).await?, Pass::default());
+        require_receipts(admin).await?;
         if !self.has_begun {
             selection::follow(admin, target).await?;
         }
-        if has_receipts && (is_last || !self.has_begun) {
+        if is_last || !self.has_begun {
             receipts::make_due(admin, target).await?;
             self.cursor = Cursor::default();
         }
         self.has_begun = true;
         self.backlog.take_if(|(_, counted_at)| is_last || counted_at.elapsed() > RECOUNT_AFTER);
         let mut tables = match Table::all(admin, target, filter).await {
-            Err(error) if has_receipts => {
-                pass.unmarked = self.count(admin, target.slot()).await?;
-                pass.unmarked.error = Some(error.to_string());
-                return Ok(pass);
+            Ok(tables) => tables,
+            Err(error) => {
+                let unmarked =
+                    Unmarked { error: Some(error.to_string()), ..self.count(admin, target.slot()).await? };
+                return Ok(Pass { unmarked, ..Pass::default() });
             }
-            tables => tables?,
         };
         // A missing privilege on one table must not keep the rows of another from being marked.
-        let problem = Box::pin(self.catch_up(admin, target, &tables, has_receipts)).await.err();
+        let problem = Box::pin(self.catch_up(admin, target, &tables)).await.err();
         let configured = tables.len();
         tables.extend(Box::pin(self.followed_tables(admin, target, filter)).await);
         let acknowledged = Acknowledged::read(admin, target).await?;
-        if has_receipts {
-            pass = Box::pin(self.consume_receipts(admin, target.slot(), &tables, acknowledged)).await?;
-        }
-        let inferred =
-            self.inference.pass(&tables[..configured], has_receipts, acknowledged, &mut self.progress);
-        let inferred = Box::pin(inferred).await;
-        self.left_out += inferred.left_out;
+        let mut pass = Box::pin(self.consume_receipts(admin, target.slot(), &tables, acknowledged)).await?;
+        let inferred = Box::pin(inference::mark_passed_rows(&tables[..configured], &mut self.progress)).await;
         pass.has_progressed |= inferred.marked > 0;
-        pass.unmarked.rows += inferred.unmarked.rows;
+        pass.unmarked.rows += inferred.left;
         pass.unmarked.error =
-            problem.map(|error| error.to_string()).or(pass.unmarked.error).or(inferred.unmarked.error);
+            problem.map(|error| error.to_string()).or(pass.unmarked.error).or(inferred.error);
         Ok(pass)
     }
 
@@ -143,7 +128,7 @@ impl Marker {
         target: &'a RelayTarget,
         filter: Option<&'a RowFilter>,
     ) -> Vec<Table<'a>> {
-        let (Some(marking), mut tables) = (target.marking(), Vec::new()) else { return Vec::new() };
+        let (Some(marking), mut tables) = (&target.marking, Vec::new()) else { return Vec::new() };
         for name in self.session_tables.iter().filter(|name| !target.tables().contains(name)) {
             tables.extend(Table::find(admin, target, marking, filter, name).await.unwrap_or_default());
         }
@@ -167,9 +152,8 @@ impl Marker {
         admin: &Admin,
         target: &RelayTarget,
         tables: &[Table<'_>],
-        has_receipts: bool,
     ) -> Result<(), Error> {
-        let is_due = |history: &History| has_receipts && catch_up::is_due(history, target);
+        let is_due = |history: &History| catch_up::is_due(history, target);
         if self.is_prepared && !History::read(admin, target.slot()).await?.as_ref().is_some_and(is_due) {
             return Ok(());
         }
@@ -180,9 +164,7 @@ impl Marker {
         for table in tables {
             table.check().await?;
         }
-        if has_receipts {
-            stored_events::adopt(admin, target, tables).await?;
-        }
+        stored_events::adopt(admin, target, tables).await?;
         if let Some(history) = History::read(admin, target.slot()).await?.filter(is_due) {
             catch_up::issue_receipts(admin, target, tables, &history).await?;
         }

@@ -3,7 +3,7 @@
 //! An update that moves a row to another partition is a delete and an insert, both in the WAL and for the polling trigger.
 //! Only a filter that excludes marked rows keeps the relay from sending that insert.
 
-use postrider_relay::internal::filter_matches;
+use postrider_relay::filter_matches;
 use tokio_postgres::Row;
 
 use crate::connect::admin::Admin;
@@ -81,11 +81,11 @@ pub async fn check_partition_keys(admin: &Admin, target: &RelayTarget) -> Result
 
 /// Each column that marking writes, with its value. The mark comes first.
 fn written_values(target: &RelayTarget) -> Vec<(&str, Option<&str>)> {
-    let mark = match target.marking() {
+    let mark = match &target.marking {
         Some(Marking::Status { published, .. }) => Some(published.as_str()),
         _ => SET,
     };
-    let further = target.further_marks().iter().map(|further| match &further.value {
+    let further = target.further_marks.iter().map(|further| match &further.value {
         MarkValue::Now(_) => SET,
         MarkValue::Constant(text) => Some(text.as_str()),
         MarkValue::Null => None,

@@ -2,7 +2,6 @@
 
 use super::table::Table;
 use crate::error::Error;
-use crate::preflight::schema_level::SchemaLevel;
 use crate::prune::delivered::{
     DeliveredXid, Limits, published_xid, published_xid_after_stop, quarantined_rows_among,
 };
@@ -41,7 +40,7 @@ impl RelayProgress {
         table.require_trusted_code().await?;
         // A stored event that has the table's current key is matched by that key, and any other by its id.
         let (among, has_key) = match &table.key {
-            Some(key) if SchemaLevel::read(admin).await? >= SchemaLevel::RECEIPTS => {
+            Some(key) => {
                 let among = format!(
                     "q.replay_id is null and (q.row_key -> 'key' is null or q.row_key ->> 'table' = {} and not {})",
                     literal(&key.columns.table),
@@ -49,7 +48,7 @@ impl RelayProgress {
                 );
                 (among, key.is_named_in("quarantine", "true"))
             }
-            _ => ("true".to_owned(), "false".to_owned()),
+            None => ("true".to_owned(), "false".to_owned()),
         };
         let passed = limits.passed_rows(admin, outbox).await?.condition;
         let has_id = quarantined_rows_among(admin, outbox, limits, &among).await?;

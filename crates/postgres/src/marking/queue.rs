@@ -3,8 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Instant;
 
-use postrider_relay::Lsn;
-use postrider_relay::internal::RowKey;
+use postrider_relay::{Lsn, RowKey};
 use tokio_postgres::Row;
 use tokio_postgres::types::{PgLsn, Type};
 

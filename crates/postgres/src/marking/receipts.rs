@@ -1,7 +1,6 @@
 //! Writes, counts and deletes the rows of `postrider.receipt`.
 
-use postrider_relay::Lsn;
-use postrider_relay::internal::SentRow;
+use postrider_relay::{Lsn, SentRow};
 use serde::{Deserialize, Serialize};
 use tokio_postgres::Row;
 use tokio_postgres::types::Type;
@@ -14,7 +13,6 @@ use crate::connect::client::Parameter;
 use crate::connect::sqlstate::Operation;
 use crate::error::{Error, FatalProblem, Reason};
 use crate::preflight;
-use crate::preflight::schema_level::SchemaLevel;
 use crate::prune::retry::retry_while_locked;
 use crate::sql::position;
 use crate::sql::quote::quoted;
@@ -70,13 +68,10 @@ impl Unmarked {
     }
 }
 
-/// Whether the schema is recent enough for receipts. If it is, this fails unless the role can keep them.
-pub async fn keeps_receipts(admin: &Admin) -> Result<bool, Error> {
+/// Fails unless the role can keep receipts.
+pub async fn require_receipts(admin: &Admin) -> Result<(), Error> {
     if has_receipts(admin, "select,insert,update,delete").await? {
-        return Ok(true);
-    }
-    if SchemaLevel::read(admin).await? < SchemaLevel::RECEIPTS {
-        return Ok(false);
+        return Ok(());
     }
     let what = "the relay cannot use the table postrider.receipt";
     if !preflight::has_own_table(admin, "receipt").await? {
@@ -128,14 +123,13 @@ pub async fn delete_orphaned_receipts(admin: &Admin, slot: &str) -> Result<(), E
 
 /// Deletes the receipts of the events that a stopped relay will read again.
 pub async fn delete_unacknowledged_receipts(admin: &Admin, target: &RelayTarget) -> Result<(), Error> {
-    if keeps_receipts(admin).await? {
-        let Acknowledged { below, backfill } = Acknowledged::read(admin, target).await?;
-        let (lsn, done) = backfill.unwrap_or((below, 0));
-        let parameters = [target.slot(), &below.to_string(), &lsn.to_string(), &done.to_string()];
-        retry_while_locked(admin, WRITE, include_str!("receipts/delete_unacknowledged.sql"), &parameters)
-            .await?;
-    }
-    Ok(())
+    require_receipts(admin).await?;
+    let Acknowledged { below, backfill } = Acknowledged::read(admin, target).await?;
+    let (lsn, done) = backfill.unwrap_or((below, 0));
+    let parameters = [target.slot(), &below.to_string(), &lsn.to_string(), &done.to_string()];
+    retry_while_locked(admin, WRITE, include_str!("receipts/delete_unacknowledged.sql"), &parameters)
+        .await
+        .map(drop)
 }
 
 pub(super) async fn make_due(admin: &Admin, target: &RelayTarget) -> Result<(), Error> {

@@ -21,14 +21,14 @@ select from pg_constraint k join pg_attribute a on a.attrelid = k.conrelid and a
 where k.conrelid = $1::oid and k.contype = 'c' and a.attname = $2::text";
 
 /// Tries to mark a row that is not marked.
-pub(crate) async fn mark(
+pub async fn mark(
     admin: &Admin,
     target: &RelayTarget,
     outbox: &Outbox,
     marking: &Marking,
 ) -> Result<Untried, Error> {
     let (what, mark) =
-        (action(marking), Mark::find(outbox, marking)?.with_further(outbox, target.further_marks())?);
+        (action(marking), Mark::find(outbox, marking)?.with_further(outbox, &target.further_marks)?);
     preflight::require_trusted_code(admin, &outbox.name, Access::of(marking)).await?;
     let statement = mark_statement(outbox, &mark);
     admin.rehearse(what, admin.query(what, Operation::Relay, &statement, &["0", "", ""])).await?;

@@ -1,6 +1,6 @@
 //! Builds the SQL about one outbox row. A backfill needs it too, so it depends on nothing else in `marking`.
 
 pub(crate) mod content;
-pub(crate) mod key;
-pub(crate) mod mark;
+pub mod key;
+pub mod mark;
 pub(crate) mod origin;

@@ -19,7 +19,7 @@ fn describe(target: &RelayTarget) -> Selection {
     let mut only: Vec<_> =
         target.filter_values().map(|(column, text)| (column.to_owned(), text.to_owned())).collect();
     only.sort_unstable();
-    let values = match target.marking() {
+    let values = match &target.marking {
         Some(Marking::Status { unpublished, .. }) => unpublished.as_slice(),
         _ => &[],
     };
@@ -34,7 +34,7 @@ pub async fn record_set_up(
 ) -> Result<(), Error> {
     let record = MarkingRecord {
         column: marked_column(target),
-        since_set_up: target.marking().is_some(),
+        since_set_up: target.marking.is_some(),
         lacks_route: false,
     };
     History::update(admin, target.slot(), |history| {
@@ -44,8 +44,8 @@ pub async fn record_set_up(
     if let Some(rows) = skipped {
         return rows.record(admin, target.slot()).await;
     }
-    let Some(marking @ Marking::Status { column, published, .. }) = target.marking() else { return Ok(()) };
-    for outbox in source::outboxes(admin, target, target.mapping()).await? {
+    let Some(marking @ Marking::Status { column, published, .. }) = &target.marking else { return Ok(()) };
+    for outbox in source::outboxes(admin, target, &target.mapping).await? {
         let left_out = format!(
             "select from {} o where ({}) is not true and o.{} is distinct from {} limit 1",
             outbox.from(),
@@ -68,7 +68,7 @@ pub(super) async fn follow(admin: &Admin, target: &RelayTarget) -> Result<(), Er
         Some(old) if *old == new => return Ok(()),
         Some(old) => is_wider(old, &new).then_some(Skipped::Undecided),
         // A release before 0.7 may have filled this column, which must continue in a table without a key or an event time.
-        None if matches!(target.marking(), Some(Marking::Fill(_))) && !history.has_given_up() => {
+        None if matches!(&target.marking, Some(Marking::Fill(_))) && !history.has_given_up() => {
             Some(Skipped::Unrecorded)
         }
         None => Some(Skipped::Undecided),
@@ -93,16 +93,10 @@ pub(super) async fn follow(admin: &Admin, target: &RelayTarget) -> Result<(), Er
     .await
 }
 
-/// Records the current settings as those that the relay has always had, unless others are recorded.
-pub(super) async fn assume_unchanged(admin: &Admin, target: &RelayTarget) -> Result<(), Error> {
-    History::update(admin, target.slot(), |history| _ = history.selection.get_or_insert(describe(target)))
-        .await
-}
-
 /// Records the start of a relay if its marking is off. Such a relay writes no receipts, so its delivered rows
 /// look like those that it has left out.
 pub async fn record_start_without_marks(admin: &Admin, target: &RelayTarget) -> Result<(), Error> {
-    if target.marking().is_some() {
+    if target.marking.is_some() {
         return Ok(());
     }
     let Some(History { selection: Some(old), marking: record, .. }) =
@@ -124,7 +118,7 @@ pub async fn record_unrouted_backfill(admin: &Admin, slot: &str, lacks_route: bo
 
 /// Fails after such a backfill. A relay that polls or recovers would send its rows again, drop them and mark them.
 pub async fn check_no_unrouted_backfill(admin: &Admin, target: &RelayTarget) -> Result<(), Error> {
-    if target.marking().is_none() {
+    if target.marking.is_none() {
         return Ok(());
     }
     let record = History::read(admin, target.slot()).await?.and_then(|history| history.marking);
@@ -148,7 +142,7 @@ fn has_wider_filter(old: &Selection, new: &Selection) -> bool {
 
 /// The value of [`MarkingRecord::column`] for the current settings.
 pub(super) fn marked_column(target: &RelayTarget) -> Option<String> {
-    target.marking().map(|marking| marking.column().unwrap_or_default().to_owned())
+    target.marking.as_ref().map(|marking| marking.column().unwrap_or_default().to_owned())
 }
 
 /// Whether the relay has not written receipts for the configured mark before.

@@ -1,9 +1,8 @@
 //! What a relay that marks rows does before it reads the first event of a session.
 
-use postrider_relay::FollowedTable;
-use postrider_relay::internal::KeyColumns;
+use postrider_relay::{FollowedTable, KeyColumns};
 
-use super::receipts::keeps_receipts;
+use super::receipts::require_receipts;
 use super::row::key::TableKey;
 use super::table::Table;
 use super::{selection, stored_events};
@@ -28,7 +27,7 @@ pub fn with_followed_tables(target: &RelayTarget, followed: &[FollowedTable]) ->
 pub async fn key_columns(admin: &Admin, target: &RelayTarget) -> Result<Vec<KeyColumns>, Error> {
     let mut keys = Vec::new();
     for name in target.tables() {
-        if let Some(outbox) = source::describe_outbox(admin, name, target.mapping()).await? {
+        if let Some(outbox) = source::describe_outbox(admin, name, &target.mapping).await? {
             keys.extend(TableKey::find(admin, target, &outbox).await?.map(|key| key.columns));
         }
     }
@@ -39,8 +38,6 @@ pub async fn key_columns(admin: &Admin, target: &RelayTarget) -> Result<Vec<KeyC
 /// event, because a delivered timer leaves no trace.
 pub async fn prepare(admin: &Admin, target: &RelayTarget) -> Result<(), Error> {
     selection::follow(admin, target).await?;
-    if keeps_receipts(admin).await? {
-        stored_events::adopt(admin, target, &Table::all(admin, target, None).await?).await?;
-    }
-    Ok(())
+    require_receipts(admin).await?;
+    stored_events::adopt(admin, target, &Table::all(admin, target, None).await?).await
 }

@@ -7,10 +7,9 @@ use crate::connect::admin::Admin;
 use crate::connect::sqlstate::Operation;
 use crate::error::Error;
 use crate::preflight::coverage::gap::Gap;
-use crate::preflight::schema_level::SchemaLevel;
 
 pub(super) use conditions::undecided_rows;
-pub(crate) use conditions::{
+pub use conditions::{
     is_after_skipped_ranges, may_be_given_up, may_be_older, may_be_skipped, may_have_changed,
     may_have_changed_after_reading,
 };
@@ -53,11 +52,8 @@ struct NewRange<'a> {
 }
 
 impl<'a> Skipped<'a> {
-    /// Stores the range in the relay's record, if the schema has a column for it.
+    /// Stores the range in the relay's record.
     pub async fn record(self, admin: &Admin, slot: &str) -> Result<(), Error> {
-        if SchemaLevel::read(admin).await? < SchemaLevel::SCHEDULING {
-            return Ok(());
-        }
         let range = self.range();
         let relation = range.relation.map(|oid| oid.to_string());
         let from = range.from_xid.map(|xid| xid.to_string());
@@ -98,12 +94,12 @@ impl<'a> Skipped<'a> {
 }
 
 /// Whether the relay has left out rows that no range describes.
-pub(crate) async fn has_dropped_receipts(admin: &Admin, slot: &str) -> Result<bool, Error> {
+pub async fn has_dropped_receipts(admin: &Admin, slot: &str) -> Result<bool, Error> {
     Ok(History::read(admin, slot).await?.is_some_and(|history| history.has_dropped_receipts))
 }
 
 /// Whether each row that the relay has ever sent has got a mark or a receipt.
-pub(crate) async fn has_marked_all_sent_rows(admin: &Admin, slot: &str) -> Result<bool, Error> {
+pub async fn has_marked_all_sent_rows(admin: &Admin, slot: &str) -> Result<bool, Error> {
     let history = History::read(admin, slot).await?.filter(|history| !history.has_dropped_receipts);
     Ok(history.and_then(|history| history.marking).is_some_and(|marking| marking.since_set_up))
 }

@@ -46,7 +46,7 @@ impl<'a> Table<'a> {
         target: &'a RelayTarget,
         filter: Option<&'a RowFilter>,
     ) -> Result<Vec<Self>, Error> {
-        let (Some(marking), mut tables) = (target.marking(), Vec::new()) else { return Ok(Vec::new()) };
+        let (Some(marking), mut tables) = (&target.marking, Vec::new()) else { return Ok(Vec::new()) };
         for name in target.tables() {
             tables.extend(Self::find(admin, target, marking, filter, name).await?);
         }
@@ -61,9 +61,9 @@ impl<'a> Table<'a> {
         filter: Option<&'a RowFilter>,
         name: &TableName,
     ) -> Result<Option<Self>, Error> {
-        let Some(outbox) = source::outbox(admin, name, target.mapping()).await? else { return Ok(None) };
+        let Some(outbox) = source::outbox(admin, name, &target.mapping).await? else { return Ok(None) };
         let outbox = outbox.with_due(target);
-        let mark = Mark::find(&outbox, marking)?.with_further(&outbox, target.further_marks())?;
+        let mark = Mark::find(&outbox, marking)?.with_further(&outbox, &target.further_marks)?;
         let key = TableKey::find(admin, target, &outbox).await?;
         let mut filter_inputs = outbox.clone();
         filter_inputs.columns.retain(|column| filter.is_some_and(|filter| filter.reads(&column.name)));
@@ -86,7 +86,7 @@ impl<'a> Table<'a> {
 
     /// A column that the settings require and the table lacks, as between a migration and the deployment that follows it.
     pub(super) fn missing_column(&self) -> Option<&String> {
-        self.target.columns().iter().find(|name| self.outbox.find_column(name).is_none())
+        self.target.columns.iter().find(|name| self.outbox.find_column(name).is_none())
     }
 
     /// The columns of the row `o` that [`Self::is_selected`] and [`mark_statement`] need.

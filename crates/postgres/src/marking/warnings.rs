@@ -10,7 +10,7 @@ const TIMESTAMP: u32 = 1114;
 
 /// A warning if the target has an archive that its delivered rows never reach.
 pub fn bypassed_archive(target: &RelayTarget) -> Option<FatalProblem> {
-    let archive = target.archive().filter(|_| target.marking() == Some(&Marking::Delete))?;
+    let archive = target.archive.as_ref().filter(|_| target.marking == Some(Marking::Delete))?;
     let what = format!("outbox.delete_published deletes rows without copying them to {archive}");
     let why = "prune.archive_table applies only to pruning; to archive delivered rows, use prune.older_than instead";
     Some(FatalProblem::new(Reason::ExistingRows, what, why))
@@ -18,13 +18,16 @@ pub fn bypassed_archive(target: &RelayTarget) -> Option<FatalProblem> {
 
 /// Returns a warning for each `timestamp` that gets the time in UTC, although the table's writers use another zone.
 pub async fn check_mark_times(admin: &Admin, target: &RelayTarget) -> Result<Vec<FatalProblem>, Error> {
-    let filled =
-        target.marking().filter(|marking| matches!(marking, Marking::Fill(_))).and_then(Marking::column);
-    let further = target.further_marks().iter().filter(|mark| mark.value == MarkValue::Now(None));
+    let filled = target
+        .marking
+        .as_ref()
+        .filter(|marking| matches!(marking, Marking::Fill(_)))
+        .and_then(Marking::column);
+    let further = target.further_marks.iter().filter(|mark| mark.value == MarkValue::Now(None));
     let times: Vec<&str> = filled.into_iter().chain(further.map(|mark| &*mark.column)).collect();
     let (mut zoneless, mut problems) = (Vec::new(), Vec::new());
     for table in target.tables().iter().filter(|_| !times.is_empty()) {
-        let Some(outbox) = source::describe_outbox(admin, table, target.mapping()).await? else { continue };
+        let Some(outbox) = source::describe_outbox(admin, table, &target.mapping).await? else { continue };
         let columns = times.iter().filter_map(|name| outbox.find_column(name));
         zoneless.extend(
             columns.filter(|column| column.type_id == TIMESTAMP).map(|column| (table, column.name.clone())),

@@ -11,13 +11,13 @@ use crate::connect::sqlstate::POLLING_HINT;
 use crate::error::{FatalProblem, Reason};
 use crate::preflight::cloud;
 use crate::preflight::coverage::Coverage;
-use crate::preflight::coverage::gap::{Gap, GapCause};
+use crate::preflight::coverage::gap::Gap;
 use crate::preflight::inspect::{Inspection, SlotFacts, SourceFacts, TableFacts};
+use crate::preflight::schema_version::{self, INIT, not_set_up};
 use crate::sql::quote::quoted;
 use crate::sql::schema;
 use crate::sql::target::{RelayTarget, TableName, Uuids};
 
-pub(crate) const INIT: &str = "postrider init";
 pub(crate) const INIT_WAL: &str = "postrider init --source wal";
 pub(crate) const SLOT_CREATE: &str = "postrider slot create";
 pub(crate) const RECOVER: &str = "postrider recover";
@@ -52,6 +52,7 @@ impl Inspection {
                 return Err(FatalProblem::new(Reason::NoSchema, what, why).fix(INIT));
             }
         }
+        self.check_schema_version()?;
         self.check_tables(target)?;
         if let (Some(coverage), SourceFacts::Polling(poller)) = (&self.coverage, self.source()) {
             return coverage.check().and(poller.check_sequence());
@@ -62,8 +63,12 @@ impl Inspection {
         self.check_slot_identity(target, slot)
     }
 
+    /// Checks that this release can use the schema without an upgrade.
+    pub fn check_schema_version(&self) -> Result<(), FatalProblem> {
+        if self.is_supported { Ok(()) } else { Err(schema_version::unsupported()) }
+    }
+
     /// Whether the database has none of the objects that `init` creates for a relay.
-    #[doc(hidden)]
     pub fn is_before_init(&self) -> bool {
         let has_slot = self.slot.as_ref().is_some_and(|slot| slot.is_ours(&self.database));
         !self.schema && self.quarantine.is_none() && self.publication.is_none() && !has_slot
@@ -160,7 +165,7 @@ impl Inspection {
             let fix = set_tables(existing().map(|(name, _)| name.to_string()));
             return FatalProblem::no_table(name, why).fix(fix);
         }
-        if let Some(layout) = target.layout() {
+        if let Some(layout) = &target.layout {
             let why = format!(
                 "{layout} reads a table that the framework creates; run the application or its \
                  migrations first, or name the table in outbox.table"
@@ -253,7 +258,6 @@ impl Inspection {
     }
 
     /// Checks that the slot exists, can be read and belongs to this relay.
-    #[doc(hidden)]
     pub fn check_slot(&self, target: &RelayTarget) -> Result<&SlotFacts, FatalProblem> {
         let name = target.slot();
         let Some(slot) = &self.slot else {
@@ -308,26 +312,20 @@ impl Inspection {
     /// Checks at startup that the tables have the mapped columns. If a column disappears later, the affected
     /// events are quarantined instead.
     pub fn check_columns(&self, target: &RelayTarget) -> Result<(), FatalProblem> {
-        if target.has_further() && self.quarantine.as_ref().is_some_and(|quarantine| !quarantine.further) {
-            let what = "the table postrider.quarantine has no column \"further\"";
-            let why = "an earlier release created the table without this column, which stores the messages of \
-                a [[route]]; init adds it";
-            return Err(FatalProblem::new(Reason::NoSchema, what, why).fix(INIT));
-        }
         self.check_generated_columns(target)?;
         for (name, table) in target.tables().iter().zip(&self.tables).filter(|(_, table)| table.exists) {
             let missing: Vec<&String> =
-                target.columns().iter().filter(|column| !table.columns.contains(column)).collect();
+                target.columns.iter().filter(|column| !table.columns.contains(column)).collect();
             if missing.is_empty() {
                 continue;
             }
             let names: Vec<String> = missing.iter().map(|column| format!("{column:?}")).collect();
-            let advice = match target.layout() {
+            let advice = match &target.layout {
                 Some(layout) => format!(
                     "{layout} expects the column, so choose the preset that matches this table (none \
                      for Postrider's own), or name the right column in the [outbox] section"
                 ),
-                None if missing.iter().any(|column| ***column == *target.mapping().aggregate_id.column) => {
+                None if missing.iter().any(|column| ***column == *target.mapping.aggregate_id.column) => {
                     "name the right column in the [outbox] section (or choose outbox.preset). If the events belong \
                      to no aggregate, set outbox.ordered = false. Other values can be constants in outbox.defaults"
                         .to_owned()
@@ -348,8 +346,8 @@ impl Inspection {
 
     /// Rejects a payload column that refers to large objects, because logical replication does not send their
     /// content.
-    pub(crate) fn check_payload_type(&self, target: &RelayTarget) -> Result<(), FatalProblem> {
-        let column = target.payload();
+    pub fn check_payload_type(&self, target: &RelayTarget) -> Result<(), FatalProblem> {
+        let column = &target.payload;
         let mut tables = target.tables().iter().zip(&self.tables);
         let Some((name, _)) = tables.find(|(_, table)| table.large_objects.contains(column)) else {
             return Ok(());
@@ -365,8 +363,8 @@ impl Inspection {
 
     /// Rejects numeric ids if consumers need UUIDs. Deriving a UUID is opt-in, because consumers would then
     /// see ids that the table does not contain.
-    pub(crate) fn check_id_type(&self, target: &RelayTarget) -> Result<(), FatalProblem> {
-        let Some(Uuids { column, wanted_by }) = target.uuids() else { return Ok(()) };
+    pub fn check_id_type(&self, target: &RelayTarget) -> Result<(), FatalProblem> {
+        let Some(Uuids { column, wanted_by }) = &target.uuids else { return Ok(()) };
         let mut tables = target.tables().iter().zip(&self.tables);
         let Some((name, _)) = tables.find(|(_, table)| table.numbers.contains(column)) else { return Ok(()) };
         let what = format!(
@@ -379,9 +377,9 @@ impl Inspection {
 
     /// Rejects mapped columns that are generated and not published (PostgreSQL manual, "Generated Column
     /// Replication").
-    pub(crate) fn check_generated_columns(&self, target: &RelayTarget) -> Result<(), FatalProblem> {
+    pub fn check_generated_columns(&self, target: &RelayTarget) -> Result<(), FatalProblem> {
         for (name, table) in target.tables().iter().zip(&self.tables) {
-            if let Some(column) = target.columns().iter().find(|column| table.unpublished.contains(column)) {
+            if let Some(column) = target.columns.iter().find(|column| table.unpublished.contains(column)) {
                 return Err(self.generated_column(target, name, column));
             }
         }
@@ -416,25 +414,8 @@ impl Inspection {
     }
 
     /// The same, without the gaps of tables that the relay still passes over.
-    #[doc(hidden)]
     pub fn recoverable_gaps(&self) -> Vec<Gap> {
-        if let Some(coverage) = &self.coverage {
-            return coverage.gaps.clone();
-        }
-        // Until `init` upgrades the schema, only a replaced slot is recorded.
-        let gap = self.record.as_ref().and_then(|record| {
-            let (from, to) = (record.gap_from.as_ref()?.parse().ok()?, record.gap_to.as_ref()?.parse().ok());
-            Some(Gap {
-                cause: GapCause::SlotReplaced,
-                table: None,
-                relation: None,
-                name: None,
-                from,
-                to,
-                at: None,
-            })
-        });
-        gap.into_iter().collect()
+        self.coverage.as_ref().map_or_else(Vec::new, |coverage| coverage.gaps.clone())
     }
 
     /// Names the target's source in messages, such as `the slot postrider`.
@@ -462,12 +443,6 @@ impl Inspection {
             [slot, self.check_no_gap(target).err(), self.check_not_renamed(target).err(), children];
         problems.into_iter().flatten().map(|problem| format!("{}: {}", problem.what, problem.why)).collect()
     }
-}
-
-/// The problem of a database in which `init` has not run.
-pub(crate) fn not_set_up(database: &str) -> FatalProblem {
-    let what = format!("the database {database} is not set up for a relay");
-    FatalProblem::new(Reason::NoSchema, what, "it lacks Postrider's tables").fix(INIT)
 }
 
 /// The configuration change that lists these outbox tables.

@@ -15,13 +15,13 @@ pub enum Provider {
 }
 
 /// An SQL expression that identifies the provider by its custom settings, or is NULL.
-pub(crate) const PROVIDER: &str = "case
+pub const PROVIDER: &str = "case
     when current_setting('rds.logical_replication', true) is not null then 'rds'
     when current_setting('cloudsql.logical_decoding', true) is not null then 'cloud_sql'
     when current_setting('azure.extensions', true) is not null then 'azure' end";
 
 /// The steps that change a setting. `value` is an SQL literal.
-pub(crate) fn set(provider: Option<Provider>, name: &str, value: &str) -> Vec<String> {
+pub fn set(provider: Option<Provider>, name: &str, value: &str) -> Vec<String> {
     let plain = value.trim_matches('\'');
     match provider {
         None => {
@@ -44,7 +44,7 @@ pub(crate) fn decode(provider: Option<Provider>) -> &'static str {
 }
 
 /// The statement that allows a role to replicate. `role` is already quoted.
-pub(crate) fn replicate(provider: Option<Provider>, role: &str) -> String {
+pub fn replicate(provider: Option<Provider>, role: &str) -> String {
     match provider {
         Some(Provider::Rds) => format!("grant rds_replication to {role}"),
         None | Some(Provider::CloudSql | Provider::Azure) => format!("alter role {role} replication"),

@@ -64,7 +64,7 @@ pub(crate) struct LifeCycles {
     pub(crate) growing_gaps: Vec<Gap>,
 }
 
-/// Leaves out the copies of the growing gaps, which are meant for earlier releases.
+/// Leaves out the copies of the growing gaps, which schema version 14 reports among the others.
 fn without_growing_gaps<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<Gap>, D::Error> {
     #[derive(Deserialize)]
     struct Reported {
@@ -200,7 +200,7 @@ impl Coverage {
     }
 
     /// Fails if queries on an outbox table also return rows of inheritance children, which are not events.
-    pub(crate) fn check_no_children(&self) -> Result<(), FatalProblem> {
+    pub fn check_no_children(&self) -> Result<(), FatalProblem> {
         if self.children.is_empty() {
             return Ok(());
         }
@@ -255,7 +255,7 @@ pub(crate) fn table_array(target: &RelayTarget) -> String {
 ///
 /// Unlike `age()`, it is correct for rows up to 2^32 transactions old. For older rows the result can be too
 /// high, so they may be kept or resent but are never lost.
-pub(crate) fn full_xid(xid: &str) -> String {
+pub fn full_xid(xid: &str) -> String {
     let next = "(select pg_snapshot_xmax(pg_current_snapshot())::text::bigint)";
     format!("({next} - (({next} - {xid}::text::bigint) & 4294967295))")
 }
@@ -338,7 +338,7 @@ pub struct PollerFacts {
     pub pending_events: u64,
     /// The age of the oldest of them, or 0.
     pub oldest_pending_seconds: f64,
-    /// The version of the relay that last took the lease, from release 0.3 on.
+    /// The version of the relay that last took the lease.
     pub(crate) relay_version: Option<String>,
     sequence_problem: Option<String>,
     /// Whether `postrider.command` has a working trigger.
@@ -370,7 +370,8 @@ impl PollerFacts {
         check_sequence(self.sequence_problem.as_deref())
     }
 
-    pub(crate) fn check_captures_requests(&self) -> Result<(), FatalProblem> {
+    /// Fails if no trigger captures the operators' requests.
+    pub fn check_captures_requests(&self) -> Result<(), FatalProblem> {
         if self.captures_requests {
             return Ok(());
         }
@@ -380,7 +381,7 @@ impl PollerFacts {
     }
 
     /// Fails if an interrupted switch has left a slot behind. That does not prevent the relay from running.
-    pub(crate) fn check_no_slot(&self, target: &RelayTarget) -> Result<(), FatalProblem> {
+    pub fn check_no_slot(&self, target: &RelayTarget) -> Result<(), FatalProblem> {
         if !self.has_slot {
             return Ok(());
         }

@@ -9,10 +9,11 @@ use std::time::Duration;
 use postrider_relay::Lsn;
 use serde::{Deserialize, Deserializer};
 
-use crate::connect::admin::{Admin, HAS_ACKNOWLEDGEMENTS};
+use crate::connect::admin::Admin;
 use crate::error::Error;
 use crate::preflight::cloud::{PROVIDER, Provider};
 use crate::preflight::coverage::{self, Coverage, PollerFacts};
+use crate::preflight::schema_version::{HAS_COVERAGE, is_supported_sql};
 use crate::preflight::source_kind::Source;
 use crate::preflight::standbys::{STANDBYS, StandbyFacts};
 use crate::sql::checkpoint::Checkpoint;
@@ -20,8 +21,17 @@ use crate::sql::position::{lsn, lsn_or_zero};
 use crate::sql::quote::literal;
 use crate::sql::target::RelayTarget;
 
+/// An SQL expression for the position that a running or killed relay last stored for the row `r`.
+///
+/// Releases 0.2 and 0.3 stored it in `acknowledged_lsn`, where it stays until the next relay starts. That value is valid only
+/// while `delivered_lsn` is one byte lower.
+pub(super) const ACKNOWLEDGED: &str =
+    "case when r.acknowledged_lsn = r.delivered_lsn + 1 then r.acknowledged_lsn
+    when r.source = 'wal' then postrider.stored_position(r.slot) end";
+
 /// The state of the server, slot, publication and tables at one moment.
 #[derive(Clone, Debug, Deserialize)]
+#[expect(clippy::struct_excessive_bools, reason = "independent facts, each a key of the query")]
 pub struct Inspection {
     /// The database.
     pub database: String,
@@ -42,7 +52,7 @@ pub struct Inspection {
     /// The current timeline; None on a standby.
     pub timeline: Option<i32>,
     /// When all statistics were last reset, by `pg_stat_reset_shared` or by a crash.
-    pub stats_epoch: Option<String>,
+    pub(crate) stats_epoch: Option<String>,
     /// The slot, if it exists.
     pub slot: Option<SlotFacts>,
     /// The publication, if it exists.
@@ -59,14 +69,15 @@ pub struct Inspection {
     /// The current role.
     pub role: String,
     /// A candidate checkpoint for this moment; None on a standby.
-    pub mark: Option<Checkpoint>,
+    pub checkpoint: Option<Checkpoint>,
     /// The cloud provider, if this is a managed server.
     pub provider: Option<Provider>,
-    /// Whether `init` has installed `sql/coverage.sql`.
-    #[serde(default)]
-    pub has_coverage: bool,
+    /// Whether the schema is complete and recent enough for this release. Otherwise [`Self::check`] fails.
+    pub(crate) is_supported: bool,
+    /// Whether `sql/coverage.sql` is installed, in any version.
+    pub(super) has_coverage: bool,
     /// An opaque value that changes whenever the coverage may have changed.
-    pub coverage_version: Option<String>,
+    pub(crate) coverage_version: Option<String>,
     /// The coverage of the outbox tables, if that file is installed and the slot is recorded.
     #[serde(skip)]
     pub coverage: Option<Coverage>,
@@ -87,33 +98,36 @@ impl Inspection {
     }
 
     /// The pid of the process that is using the slot.
-    pub(crate) fn slot_holder(&self) -> Option<i32> {
+    pub fn slot_holder(&self) -> Option<i32> {
         self.slot.as_ref()?.active_pid
     }
 
     /// The source that the database records. It is the WAL if nothing is recorded.
-    #[doc(hidden)]
     pub fn source(&self) -> SourceFacts<'_> {
         self.poller().map_or(SourceFacts::Wal(self.slot.as_ref()), SourceFacts::Polling)
     }
 
-    /// Fails unless `expected` is the recorded source.
+    /// Fails unless `expected` is the recorded source. An incomplete schema may not show which one that is.
     pub(crate) fn require_source(&self, slot: &str, expected: Source) -> Result<(), Error> {
+        if self.record.is_some() {
+            self.check_schema_version()?;
+        }
         let found = self.source().kind();
         if found == expected { Ok(()) } else { Err(found.unexpected(slot)) }
     }
 }
 
 /// The recorded [`Source`] with its state.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug)]
 pub enum SourceFacts<'a> {
     /// The slot, if it exists.
     Wal(Option<&'a SlotFacts>),
+    /// The record of the polling relay.
     Polling(&'a PollerFacts),
 }
 
 impl SourceFacts<'_> {
+    /// The source without its state.
     pub fn kind(self) -> Source {
         match self {
             Self::Wal(_) => Source::Wal,
@@ -168,11 +182,11 @@ pub struct SlotFacts {
     /// PostgreSQL 17: whether the slot was synchronized from a former primary.
     pub synced: Option<bool>,
     /// The age of its `catalog_xmin`, in transactions.
-    pub catalog_xmin_age: Option<i64>,
+    pub(crate) catalog_xmin_age: Option<i64>,
     /// Transactions decoded since the slot was created or the statistics were reset.
     pub decoded_txns: Option<i64>,
     /// When the slot's statistics were last reset manually, if ever.
-    pub stats_reset: Option<String>,
+    pub(crate) stats_reset: Option<String>,
     /// The last position that its walsender sent. None if the slot is inactive or the role lacks
     /// `pg_read_all_stats`.
     #[serde(default, deserialize_with = "lsn")]
@@ -181,7 +195,6 @@ pub struct SlotFacts {
 
 impl SlotFacts {
     /// Whether a relay in `database` can have created the slot. Any other slot belongs to another consumer.
-    #[doc(hidden)]
     pub fn is_ours(&self, database: &str) -> bool {
         self.plugin.as_deref() == Some("pgoutput")
             && !self.temporary
@@ -189,7 +202,6 @@ impl SlotFacts {
     }
 
     /// Whether the server reports that the slot can no longer be read.
-    #[doc(hidden)]
     pub fn is_invalidated(&self) -> bool {
         self.wal_status.as_deref() == Some("lost")
             || self.conflicting == Some(true)
@@ -208,7 +220,7 @@ pub struct PublicationFacts {
     pub insert: bool,
     /// The other operations that it publishes: any of `update`, `delete` and `truncate`.
     #[serde(default)]
-    pub other_operations: Vec<String>,
+    pub(crate) other_operations: Vec<String>,
     /// It publishes the changes of partitions as those of their root.
     pub via_root: bool,
     /// It publishes stored generated columns; None before PostgreSQL 18, which is the first that can.
@@ -240,7 +252,7 @@ pub struct TableFacts {
     pub numbers: Vec<String>,
     /// Columns that hold large object OIDs.
     #[serde(default)]
-    pub large_objects: Vec<String>,
+    pub(crate) large_objects: Vec<String>,
     /// If the table is missing: the quoted name of one that differs only in case or schema.
     pub similar: Option<String>,
 }
@@ -250,8 +262,6 @@ pub struct TableFacts {
 pub struct QuarantineFacts {
     /// Whether the current role has the privileges that a relay needs on it.
     pub granted: bool,
-    /// Whether it has the column `further`, which stores the messages of extra routes.
-    pub further: bool,
 }
 
 /// A row of `postrider.relay`: the identity of a slot, and where its last relay left it.
@@ -273,10 +283,7 @@ pub struct RelayRow {
     /// A lower bound for the transactions decoded since `stats_epoch`.
     pub decoded_txns: i64,
     /// [`Inspection::stats_epoch`] when `decoded_txns` was written.
-    pub stats_epoch: Option<String>,
-    /// Whether the table has the columns below. The first release created it without them.
-    #[serde(default)]
-    pub marks: bool,
+    pub(crate) stats_epoch: Option<String>,
     /// The last checkpoint: events of all transactions below this id are delivered.
     pub confirmed_xid: Option<String>,
     /// The time of the last checkpoint.
@@ -288,17 +295,13 @@ pub struct RelayRow {
     /// The commit LSN assigned to the backfill rows.
     #[serde(default, deserialize_with = "lsn")]
     pub existing_lsn: Option<Lsn>,
-    /// The first transaction that an earlier slot may not have delivered.
-    pub gap_from: Option<String>,
-    /// The first transaction after the gap.
-    pub gap_to: Option<String>,
     /// The last position that was stored as delivered. `None` if the table lacks the column.
     #[serde(default, deserialize_with = "lsn")]
     pub delivered_lsn: Option<Lsn>,
     /// The row is older than its table's catalog entry. Only `pg_upgrade` causes that: it recreates the catalog and
     /// keeps the data files.
     #[serde(default)]
-    pub predates_table: bool,
+    pub(crate) predates_table: bool,
 }
 
 fn seconds<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Duration>, D::Error> {
@@ -306,16 +309,22 @@ fn seconds<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Duration
     Ok((seconds > 0.0).then(|| Duration::from_secs_f64(seconds)))
 }
 
-/// The name under which the query has the row `r` of `postrider.relay` as jsonb.
-pub(super) const RECORD: &str = "j.record";
+/// What the query expects of the schema `postrider`.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Expected {
+    /// It has all objects that the query uses.
+    Everything,
+    /// It has `postrider.relay`, with the columns of any release.
+    Records,
+    Nothing,
+}
 
-/// Builds the query. `stored_lsn` is an SQL expression for the position that the relay last stored, or `None` if
-/// `postrider.relay` does not exist. WAL functions are called only if the server can decode the WAL.
+/// Builds the query. WAL functions are called only if the server can decode the WAL.
 ///
 /// Names are inlined as literals so that the server plans the prepared statement once. With parameters it
 /// plans every execution, which takes four times as long as running it. Starting the plan's nodes still takes a third of
 /// the time, so each catalog is read in as few subqueries as possible.
-pub(crate) fn statement(admin: &Admin, stored_lsn: Option<&str>, target: &RelayTarget) -> String {
+pub(super) fn statement(admin: &Admin, expected: Expected, target: &RelayTarget) -> String {
     let version = admin.version();
     let (written, inserted, file) = if admin.0.logical {
         ("pg_current_wal_lsn()", "pg_current_wal_insert_lsn()", "pg_walfile_name(pg_current_wal_lsn())")
@@ -325,10 +334,14 @@ pub(crate) fn statement(admin: &Admin, stored_lsn: Option<&str>, target: &RelayT
     let (slot, publication) = (literal(target.slot()), literal(target.publication()));
     let generated = publishes_generated_columns(version);
     let tables = tables_query(version, &publication, target);
-    let recorded = stored_lsn.is_some();
-    let record = stored_lsn
-        .map_or(NO_RECORD.to_owned(), |stored_lsn| record_query(version, stored_lsn, &slot, &publication));
-    let has_coverage = if recorded { "to_regproc('postrider.delivered_below') is not null" } else { "false" };
+    let recorded = expected != Expected::Nothing;
+    let (record, is_supported) = match expected {
+        Expected::Everything => {
+            (record_query(version, ACKNOWLEDGED, &slot, &publication), is_supported_sql())
+        }
+        Expected::Records => (record_query(version, "null", &slot, &publication), "false".to_owned()),
+        Expected::Nothing => (NO_RECORD.to_owned(), "false".to_owned()),
+    };
     format!(
         "
 select json_build_object(
@@ -357,20 +370,19 @@ select json_build_object(
     from pg_publication p where p.pubname = {publication}),
   'tables', ({tables}),
   'quarantine', (
-    select json_build_object('further', exists (select from pg_attribute a
-        where a.attrelid = c.oid and a.attname = 'further'), 'granted', has_schema_privilege(c.relnamespace, 'usage')
+    select json_build_object('granted', has_schema_privilege(c.relnamespace, 'usage')
       and has_table_privilege(c.oid, 'select') and has_table_privilege(c.oid, 'insert')
       and has_table_privilege(c.oid, 'update'))
     from pg_class c
     where c.relnamespace = to_regnamespace('postrider') and c.relname = 'quarantine' and c.relkind in ('r', 'p')),
   'role', current_user,
-  'has_acknowledgements', {HAS_ACKNOWLEDGEMENTS},
   'provider', {PROVIDER},
   'standbys', {STANDBYS},
-  'mark', case when not pg_is_in_recovery() then json_build_object(
+  'checkpoint', case when not pg_is_in_recovery() then json_build_object(
     'xid', pg_snapshot_xmin(pg_current_snapshot())::text, 'at', now(), 'wal_lsn', {inserted}) end,
   'schema', {recorded},
-  'has_coverage', {has_coverage},
+  'is_supported', {is_supported},
+  'has_coverage', {HAS_COVERAGE},
   'record', relay.record,
   'coverage_version', relay.coverage_version)::text
 from (select) one left join ({record}) relay on true"
@@ -441,12 +453,12 @@ fn tables_query(version: u32, publication: &str, target: &RelayTarget) -> String
 /// Replaces [`record_query`] if `postrider.relay` does not exist.
 const NO_RECORD: &str = "select null::jsonb as record, null::text as coverage_version";
 
-/// A query for the slot's row in `postrider.relay` and the version of its coverage. Both names are SQL literals.
+/// A query for the slot's row in `postrider.relay` and the version of its coverage. Both names are SQL literals, and
+/// `stored_lsn` is an SQL expression for the position that the relay last stored.
 fn record_query(version: u32, stored_lsn: &str, slot: &str, publication: &str) -> String {
     let coverage_version = coverage::version_expression(version, publication);
     format!(
         "select j.record - array['coverage', 'gap_details'] || jsonb_build_object(
-      'marks', jsonb_exists(j.record, 'confirmed_xid'),
       'stored_lsn', {stored_lsn},
       'predates_table', age(r.xmin) > (select age(a.xmin) from pg_attribute a where a.attrelid = r.tableoid and a.attnum = -1))
       as record,

@@ -42,7 +42,7 @@ impl<'a> Zone<'a> {
 
 /// Calls [`check_time_column`] for the target's `outbox.occurred_at`.
 pub async fn check_event_times(admin: &Admin, target: &RelayTarget) -> Result<Vec<FatalProblem>, Error> {
-    check_time_column(admin, target.tables(), &target.mapping().occurred_at.column).await
+    check_time_column(admin, target.tables(), &target.mapping.occurred_at.column).await
 }
 
 /// Returns a warning for each table in which the default of `column` writes a local time.

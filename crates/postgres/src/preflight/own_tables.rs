@@ -78,11 +78,11 @@ from ours where polling and exists (
 /// continues once it is applied.
 pub(crate) async fn check_own_tables(admin: &Admin) -> Result<(), Error> {
     let problems: Vec<String> = own_table_problems(admin).await?.iter().map(ToString::to_string).collect();
-    if problems.is_empty() { Ok(()) } else { Err(Error::Outage(problems.join("\n"))) }
+    if problems.is_empty() { Ok(()) } else { Err(Error::Outage(problems.join("\n").into())) }
 }
 
 /// Lists what makes polling impossible or unsafe.
-pub(crate) async fn own_table_problems(admin: &Admin) -> Result<Vec<FatalProblem>, Error> {
+pub async fn own_table_problems(admin: &Admin) -> Result<Vec<FatalProblem>, Error> {
     find(admin, PROBLEMS).await
 }
 
@@ -95,7 +95,7 @@ pub async fn blame_own_tables(admin: &Admin, error: Error) -> Error {
     match check_own_tables(admin).await {
         Err(cause) if !cause.is_in_failed_transaction() => cause,
         // Row-level security may have been disabled again since the statement failed.
-        _ if is_row_security_of_polling(&problem.what) => Error::Outage(problem.to_string()),
+        _ if is_row_security_of_polling(&problem.what) => Error::Outage(problem.to_string().into()),
         _ => error,
     }
 }

@@ -8,8 +8,9 @@ use tokio_postgres::types::Type;
 use crate::connect::admin::{Admin, QUERY_TIMEOUT};
 use crate::connect::sqlstate::Operation;
 use crate::error::{Error, FatalProblem, Reason};
-use crate::preflight::checks::{INIT, name_after};
+use crate::preflight::checks::name_after;
 use crate::preflight::coverage::table_array;
+use crate::preflight::schema_version::INIT;
 use crate::preflight::source_kind::has_own_table;
 use crate::sql::quote::{comma_list, literal, quoted};
 use crate::sql::target::{RelayTarget, TableName};
@@ -30,16 +31,17 @@ pub enum Intent {
 /// A row of `postrider.relay`, compared with the configured tables.
 #[derive(Clone, Debug, Default)]
 #[expect(clippy::struct_excessive_bools, reason = "independent facts, each a column of the query")]
-pub(crate) struct RecordedRelay {
-    pub(crate) slot: String,
+pub struct RecordedRelay {
+    /// The name of its slot, which also identifies a polling relay.
+    pub slot: String,
     /// Its publication, if that exists.
-    pub(crate) publication: Option<String>,
+    pub publication: Option<String>,
     /// The configured tables that it reads.
-    pub(crate) listed: Vec<TableName>,
+    pub listed: Vec<TableName>,
     /// The other existing tables that it reads.
-    pub(crate) unlisted: Vec<TableName>,
+    pub unlisted: Vec<TableName>,
     /// Whether anything is known about its tables.
-    pub(crate) has_tables: bool,
+    pub has_tables: bool,
     /// Whether its publication names a configured table.
     publishes_configured: bool,
     /// Whether its publication is FOR ALL TABLES.
@@ -51,8 +53,9 @@ pub(crate) struct RecordedRelay {
 
 /// All relays of the database, in the order of their names.
 #[derive(Debug, Default)]
-pub(crate) struct RecordedRelays {
-    pub(crate) relays: Vec<RecordedRelay>,
+pub struct RecordedRelays {
+    /// One entry for each recorded relay.
+    pub relays: Vec<RecordedRelay>,
     /// Whether at least one configured table exists.
     configured_exists: bool,
 }
@@ -72,7 +75,8 @@ pub async fn check_configuration(
 }
 
 impl RecordedRelays {
-    pub(crate) async fn read(admin: &Admin, target: &RelayTarget) -> Result<Self, Error> {
+    /// Reads the records. A database that is not set up has none.
+    pub async fn read(admin: &Admin, target: &RelayTarget) -> Result<Self, Error> {
         if !has_own_table(admin, "relay").await? {
             return Ok(Self::default());
         }

@@ -9,63 +9,31 @@
 
 use postrider_relay::Lsn;
 
-use crate::connect::admin::Admin;
 use crate::error::{FatalProblem, Reason};
-use crate::preflight::checks::{INIT, RECOVER};
+use crate::preflight::checks::RECOVER;
 use crate::preflight::coverage::slot_gap::SlotGap;
-use crate::preflight::inspect::{Inspection, RelayRow, SlotFacts};
+use crate::preflight::inspect::{ACKNOWLEDGED, Inspection, RelayRow, SlotFacts};
+use crate::preflight::schema_version::INIT;
 use crate::sql::quote::{literal, quoted};
 use crate::sql::target::RelayTarget;
 
 /// The system identifier of a row that was copied from another server.
 const COPIED: &str = "0";
 
-/// An SQL expression for the position that release 0.2 or 0.3, or a relay on their schemas, last stored in a row.
-/// `row` is an SQL expression for that row as jsonb.
-///
-/// A relay of release 0.1 acknowledges without storing, which makes the column meaningless. It is therefore valid only
-/// while `delivered_lsn` is one byte lower, which the start or the first checkpoint of such a relay changes.
-pub(crate) fn acknowledged_in_row(row: &str) -> String {
-    format!(
-        "(select a.acknowledged_lsn from jsonb_to_record({row}) a (acknowledged_lsn pg_lsn, delivered_lsn pg_lsn)
-          where a.acknowledged_lsn = a.delivered_lsn + 1)"
-    )
-}
-
 /// A true SQL condition that keeps its transaction from waiting for a synchronous standby. Such a wait would hold the
 /// row's lock for as long as the standby is down. If a failover loses the write, the row is merely older.
 pub(crate) const COMMITS_LOCALLY: &str = "set_config('synchronous_commit', 'local', true) is not null";
 
-/// An SQL expression for the position that a running or killed relay last stored for the row `r`, on any schema.
-///
-/// Releases 0.1 to 0.3 do not write `postrider.acknowledgement`, but each of them changes `delivered_lsn` when it starts.
-/// A row of that table is therefore valid only while `delivered_lsn` is unchanged.
-pub(crate) fn acknowledged(admin: &Admin) -> String {
-    acknowledged_with(admin, "to_jsonb(r)")
-}
-
-/// The same for a statement that has already converted `r` to the jsonb value `row`.
-pub(super) fn acknowledged_with(admin: &Admin, row: &str) -> String {
-    let in_row = acknowledged_in_row(row);
-    if !admin.has_acknowledgements() {
-        return in_row;
-    }
-    format!("coalesce({in_row}, case when r.source = 'wal' then postrider.stored_position(r.slot) end)")
-}
-
 /// An SQL expression for the position that the slot of the row `r` can have passed only through another client. It is
 /// null if that is unknown.
-pub(crate) fn limit(admin: &Admin) -> String {
-    format!("coalesce(r.watermark, {})", acknowledged(admin))
+pub(crate) fn limit() -> String {
+    format!("coalesce(r.watermark, {ACKNOWLEDGED})")
 }
 
 /// An SQL assignment that records `lsn` as delivered, unless the relay stores every position anyway.
-fn set_delivered(admin: &Admin, lsn: Option<Lsn>) -> String {
+fn set_delivered(lsn: Option<Lsn>) -> String {
     lsn.map_or_else(String::new, |lsn| {
-        format!(
-            ", delivered_lsn = case when {} is null then '{lsn}' else r.delivered_lsn end",
-            acknowledged(admin)
-        )
+        format!(", delivered_lsn = case when {ACKNOWLEDGED} is null then '{lsn}' else r.delivered_lsn end")
     })
 }
 
@@ -99,11 +67,9 @@ on conflict (slot) do update set
 }
 
 /// Clears the exact position and updates the timeline when a relay starts streaming slot $1. The slot's current
-/// position is kept as `delivered_lsn`, if the table has that column.
-pub(crate) fn opened(admin: &Admin, inspection: &Inspection) -> String {
-    let position = inspection.slot_position();
-    let delivered = inspection.record.as_ref().and_then(|record| record.delivered_lsn).and(position);
-    let delivered = set_delivered(admin, delivered);
+/// position is kept as `delivered_lsn`.
+pub(crate) fn opened(inspection: &Inspection) -> String {
+    let delivered = set_delivered(inspection.slot_position());
     let timeline = "('x' || left(pg_walfile_name(pg_current_wal_lsn()), 8))::bit(32)::integer";
     format!(
         "update postrider.relay r set watermark = null, timeline = {timeline}{delivered}
@@ -113,34 +79,34 @@ pub(crate) fn opened(admin: &Admin, inspection: &Inspection) -> String {
 
 /// Records the slot's position after a clean shutdown, unless another client has taken or moved it. The statements
 /// run as one transaction and lock the row first, so that a concurrent [`opened`] is applied afterwards.
-pub(crate) fn drained(admin: &Admin, slot: &str) -> String {
+pub(crate) fn drained(slot: &str) -> String {
     let slot = literal(slot);
     format!(
         "select from postrider.relay where slot = {slot} for update;
          update postrider.relay r set watermark = s.confirmed_flush_lsn, drained_at = now()
          from pg_replication_slots s
          where r.slot = {slot} and {} and {COMMITS_LOCALLY}",
-        is_in_place(admin)
+        is_in_place()
     )
 }
 
 /// Returns a statement that stores a checkpoint for slot $1. The checkpoint consists of the transaction id $2 and the
 /// time $3. If `delivered` is given, it is stored as the slot's position. The statement updates nothing while another
 /// transaction has locked the relay's row.
-pub(crate) fn checkpoint(admin: &Admin, delivered: Option<Lsn>) -> String {
+pub fn checkpoint(delivered: Option<Lsn>) -> String {
     format!(
         "update postrider.relay r set confirmed_xid = $2::text::xid8, confirmed_at = $3::text::timestamptz{}
          where slot in (select slot from postrider.relay where slot = $1::text for update skip locked)
            and {COMMITS_LOCALLY}",
-        set_delivered(admin, delivered)
+        set_delivered(delivered)
     )
 }
 
 /// Returns a statement that records `to` as the position of slot $1. Run it before the slot is advanced, or a check
 /// would conclude that another client has moved the slot. `to` must not be beyond the end of the WAL. If the slot is in
 /// use, the statement changes nothing and returns the pid of its holder.
-pub(crate) fn advancing(admin: &Admin, to: &str) -> String {
-    let (limit, is_in_place) = (limit(admin), is_in_place(admin));
+pub(crate) fn advancing(to: &str) -> String {
+    let (limit, is_in_place) = (limit(), is_in_place());
     format!(
         "with s as materialized (select * from pg_replication_slots where slot_name = $1::text),
          allowed as (
@@ -150,19 +116,19 @@ pub(crate) fn advancing(admin: &Admin, to: &str) -> String {
 }
 
 /// Records the exact position of slot $1 after an attempt to advance it.
-pub(crate) fn advanced(admin: &Admin) -> String {
+pub(crate) fn advanced() -> String {
     format!(
         "update postrider.relay r set watermark = s.confirmed_flush_lsn from pg_replication_slots s
          where r.slot = $1::text and r.watermark > s.confirmed_flush_lsn and {}",
-        is_in_place(admin)
+        is_in_place()
     )
 }
 
 /// An SQL condition that holds if `s` is the slot of the row `r`, is not in use, and was not moved by another client.
-pub(crate) fn is_in_place(admin: &Admin) -> String {
+pub(crate) fn is_in_place() -> String {
     format!(
         "s.slot_name = r.slot and s.active_pid is null and (s.confirmed_flush_lsn > {}) is not true",
-        limit(admin)
+        limit()
     )
 }
 
@@ -219,9 +185,7 @@ impl Inspection {
         }
         if let Some(timeline) = self.timeline.filter(|&timeline| timeline != record.timeline) {
             let proven = slot.confirmed_flush_lsn <= self.stored_delivered_lsn();
-            // The oldest schema can store neither a checkpoint nor a gap, so only the server's flag is available.
-            let trusted = !record.marks && slot.synced == Some(true);
-            if self.is_promoted() && (proven || trusted) {
+            if self.is_promoted() && proven {
                 return Ok(());
             }
             return elsewhere(
@@ -251,7 +215,7 @@ impl Inspection {
     }
 
     /// Whether `pg_upgrade` has replaced the cluster since the slot was recorded. It preserves transaction ids.
-    pub fn is_upgraded(&self) -> bool {
+    pub(crate) fn is_upgraded(&self) -> bool {
         self.record.as_ref().is_some_and(|record| {
             record.predates_table && ![&*self.system_identifier, COPIED].contains(&&*record.system_identifier)
         })
@@ -313,7 +277,7 @@ impl Inspection {
     ///
     /// - The number of decoded transactions only grows, and a new slot starts at 0. A server crash or statistics
     ///   reset also clears that number, so it is ignored if the reset time has changed. This is the only sign
-    ///   after a relay of release 0.1 was killed, or before `init` has upgraded the schema.
+    ///   if no position is stored.
     fn replaced(&self, record: &RelayRow, slot: &SlotFacts) -> Option<String> {
         let position =
             record.watermark.zip(slot.confirmed_flush_lsn).filter(|(left, current)| current > left);

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::compat::execute_lost_discards;
+use super::lost_discards::execute_lost_discards;
 use crate::connect::admin::Admin;
 use crate::connect::sqlstate::Operation;
 use crate::connect::timeline::Primary;
@@ -18,7 +18,7 @@ const HAS_FOREIGN_POSITIONS: &str = include_str!("restore/has_foreign_positions.
 const HAS_FOREIGN_REQUESTS: &str = include_str!("restore/has_foreign_requests.sql");
 const DELETE_FOREIGN_REQUESTS: &str = include_str!("restore/delete_foreign_requests.sql");
 
-/// Earlier releases granted the relay no privilege on `postrider.command`. It then does not read the table either.
+/// A custom role may have no privilege on `postrider.command`. The relay then does not read the table either.
 const MAY_DELETE_REQUESTS: &str = "
 select from to_regclass('postrider.command') t where has_table_privilege(t, 'select') and has_table_privilege(t, 'delete')";
 

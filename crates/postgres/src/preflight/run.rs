@@ -1,15 +1,15 @@
 //! Runs the inspection query and the checks, and records the relay's progress after each successful check.
 
-use std::sync::atomic::Ordering;
-
 use postrider_relay::Lsn;
 use serde::Deserialize;
+use serde::de::DeserializeOwned;
+use tokio_postgres::Row;
 
 use crate::connect::admin::{Admin, QUERY_TIMEOUT};
 use crate::connect::sqlstate::Operation;
-use crate::error::{Condition, Error, Reason};
+use crate::error::Error;
 use crate::preflight::coverage::{self, Mode, PollerFacts, cached_coverage};
-use crate::preflight::inspect::{self, Inspection};
+use crate::preflight::inspect::{self, Expected, Inspection};
 use crate::preflight::relay_row;
 use crate::preflight::restore::renumber_restored_rows;
 use crate::preflight::source_kind::{self, Source, require_source};
@@ -74,7 +74,7 @@ async fn inspect_poller(
         serde_json::from_str(json).map_err(|error| Error::outage(what, error))?;
     poller.has_slot = inspection.slot.take().is_some_and(|slot| slot.is_ours(&inspection.database));
     inspection.publication = None;
-    if let Some(checkpoint) = &mut inspection.mark {
+    if let Some(checkpoint) = &mut inspection.checkpoint {
         checkpoint.wal_lsn = poller.end;
     }
     coverage.poller = Some(poller);
@@ -110,21 +110,13 @@ pub async fn check_polling(
 }
 
 pub(crate) async fn inspect_catalog(admin: &Admin, target: &RelayTarget) -> Result<Inspection, Error> {
-    let had_acknowledgements = admin.has_acknowledgements();
-    let inspection = inspect_known_schema(admin, target).await?;
-    if admin.has_acknowledgements() == had_acknowledgements {
-        return Ok(inspection);
-    }
-    // The schema has changed, so the stored position has to be read from another place.
-    Box::pin(inspect_known_schema(admin, target)).await
-}
-
-async fn inspect_known_schema(admin: &Admin, target: &RelayTarget) -> Result<Inspection, Error> {
     match inspect_prepared(admin, target).await {
-        // If `postrider.relay` is missing, everything else can still be reported.
-        Err(Error::Stop(problem)) if problem.reason == Reason::NoSchema => {
-            let text = inspect::statement(admin, None, target);
-            query_inspection(admin, target, admin.0.client.query_typed_one(&text, &[])).await
+        // `init` and `doctor` need everything that can be read from an old or incomplete schema.
+        Err(error) if error.is_missing_object() => {
+            let has_records = source_kind::has_own_table(admin, "relay").await?;
+            let expected = if has_records { Expected::Records } else { Expected::Nothing };
+            let text = inspect::statement(admin, expected, target);
+            parse(&query_inspection(admin, admin.0.client.query_typed_one(&text, &[])).await?)
         }
         result => result,
     }
@@ -137,7 +129,7 @@ async fn inspect_known_schema(admin: &Admin, target: &RelayTarget) -> Result<Ins
 pub async fn check(admin: &Admin, target: &RelayTarget, walsender: Option<i32>) -> Result<Inspection, Error> {
     let mut inspection = inspect(admin, target).await?;
     if inspection.in_recovery {
-        return Err(Error::Outage(format!("{} is a standby now", admin.endpoint())));
+        return Err(Error::Outage(format!("{} is a standby now", admin.endpoint()).into()));
     }
     inspection.require_source(target.slot(), Source::Wal)?;
     let holder = inspection.slot_holder();
@@ -165,7 +157,7 @@ pub async fn check(admin: &Admin, target: &RelayTarget, walsender: Option<i32>) 
     if let Some(ours) = walsender {
         if holder != Some(ours) {
             let state = holder.map_or("free".to_owned(), |pid| format!("held by pid {pid}"));
-            return Err(Error::with_condition(Condition::SessionOver, format!("the slot is {state}")));
+            return Err(Error::session_over(format!("the slot is {state}")));
         }
         if relay_row::should_record_count(&inspection) {
             let what = "record the transactions decoded";
@@ -216,16 +208,19 @@ pub(crate) async fn record_checkpoint(
     last: bool,
 ) -> Result<(), Error> {
     let confirmed = inspection.source().confirmed();
-    let row = inspection.record.as_ref().filter(|row| row.marks);
-    let Some((confirmed, row)) = confirmed.zip(row) else { return Ok(()) };
+    let Some((confirmed, row)) = confirmed.zip(inspection.record.as_ref()) else { return Ok(()) };
     if inspection.is_beyond_limit() {
         return Ok(());
     }
-    let due =
-        admin.0.checkpoints.due(confirmed, row.confirmed_xid.as_deref(), inspection.mark.as_ref(), last);
+    let due = admin.0.checkpoints.due(
+        confirmed,
+        row.confirmed_xid.as_deref(),
+        inspection.checkpoint.as_ref(),
+        last,
+    );
     let Some(checkpoint) = due else { return Ok(()) };
     let parameters = [target.slot(), &checkpoint.xid, &checkpoint.at];
-    let statement = relay_row::checkpoint(admin, row.delivered_lsn.and(Some(confirmed)));
+    let statement = relay_row::checkpoint(Some(confirmed));
     // Each write to the quarantine locks the relay's row, so under load most attempts store nothing.
     if admin.execute_with("record a checkpoint", Operation::Relay, &statement, &parameters).await? == 0 {
         admin.0.checkpoints.retry(checkpoint);
@@ -234,25 +229,14 @@ pub(crate) async fn record_checkpoint(
 }
 
 async fn inspect_prepared(admin: &Admin, target: &RelayTarget) -> Result<Inspection, Error> {
-    let stored_lsn = relay_row::acknowledged_with(admin, inspect::RECORD);
-    let text = inspect::statement(admin, Some(&stored_lsn), target);
-    if admin.0.client.pooled {
-        return query_inspection(admin, target, admin.0.client.query_typed_one(&text, &[])).await;
-    }
-    let statement = admin.prepared("inspect", &text).await?;
-    query_inspection(admin, target, admin.0.client.raw.query_one(&statement, &[])).await
-}
-
-async fn query_inspection(
-    admin: &Admin,
-    target: &RelayTarget,
-    query: impl Future<Output = Result<tokio_postgres::Row, tokio_postgres::Error>>,
-) -> Result<Inspection, Error> {
-    let row = admin.with_timeout("inspect", Operation::Relay, QUERY_TIMEOUT, query).await?;
-    let invalid = |e| Error::outage("inspect: read the server's answer", e);
-    let mut inspection: Inspection = serde_json::from_str(row.get(0)).map_err(invalid)?;
-    let stored: Stored = serde_json::from_str(row.get(0)).map_err(invalid)?;
-    admin.0.has_acknowledgements.store(stored.has_acknowledgements, Ordering::Relaxed);
+    let text = inspect::statement(admin, Expected::Everything, target);
+    let row = if admin.0.client.pooled {
+        query_inspection(admin, admin.0.client.query_typed_one(&text, &[])).await?
+    } else {
+        let statement = admin.prepared("inspect", &text).await?;
+        query_inspection(admin, admin.0.client.raw.query_one(&statement, &[])).await?
+    };
+    let (mut inspection, stored): (Inspection, Stored) = (parse(&row)?, parse(&row)?);
     let position = inspection.slot_position();
     if let Some(record) = &mut inspection.record
         && let Some(acknowledged) = stored.record.and_then(|record| record.stored_lsn)
@@ -265,8 +249,7 @@ async fn query_inspection(
     if inspection.is_beyond_limit() {
         // The row was read before the slot, so a relay may have stored and acknowledged a position in between.
         let slot = literal(target.slot());
-        let limit =
-            format!("(select {} from postrider.relay r where slot = {slot})", relay_row::limit(admin));
+        let limit = format!("(select {} from postrider.relay r where slot = {slot})", relay_row::limit());
         let limit = source_kind::position(admin, &limit).await?;
         if let Some(record) = inspection.record.as_mut().filter(|_| limit.is_none() || position <= limit) {
             record.watermark = None;
@@ -275,11 +258,22 @@ async fn query_inspection(
     Ok(inspection)
 }
 
-/// The part of the inspection's result that [`Inspection`] has no field for; see [`relay_row::acknowledged`].
+async fn query_inspection(
+    admin: &Admin,
+    query: impl Future<Output = Result<Row, tokio_postgres::Error>>,
+) -> Result<Row, Error> {
+    admin.with_timeout("inspect", Operation::Relay, QUERY_TIMEOUT, query).await
+}
+
+fn parse<T: DeserializeOwned>(row: &Row) -> Result<T, Error> {
+    serde_json::from_str(row.get(0))
+        .map_err(|error| Error::outage("inspect: read the server's answer", error))
+}
+
+/// The part of the inspection's result that [`Inspection`] has no field for; see [`ACKNOWLEDGED`](super::inspect::ACKNOWLEDGED).
 #[derive(Deserialize)]
 struct Stored {
     record: Option<StoredPosition>,
-    has_acknowledgements: bool,
 }
 
 #[derive(Deserialize)]

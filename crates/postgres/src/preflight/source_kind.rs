@@ -23,13 +23,6 @@ pub enum Source {
     Polling,
 }
 
-/// The explanation that [`FatalProblem::is_other_source`] recognizes.
-pub(crate) const OTHER_SOURCE: &str =
-    "this operation needs the other source; postrider init --source switches between them";
-
-/// An SQL condition on the row `r` of `postrider.relay`. Earlier schemas do not have the column.
-pub(crate) const POLLS: &str = "(to_jsonb(r) ->> 'source' = 'polling') is true";
-
 impl Source {
     /// Returns the term that messages use for a relay with this source.
     pub(crate) fn reader_name(self) -> &'static str {
@@ -40,7 +33,7 @@ impl Source {
     }
 
     /// An SQL expression for the acknowledged position of `slot`.
-    pub(crate) fn confirmed_sql(self, slot: &str) -> String {
+    pub fn confirmed_sql(self, slot: &str) -> String {
         let slot = literal(slot);
         match self {
             Self::Wal => {
@@ -64,7 +57,8 @@ impl Source {
             Self::Wal => format!("the relay {slot} no longer polls"),
             Self::Polling => format!("the relay {slot} polls and uses no replication slot"),
         };
-        FatalProblem::new(Reason::SlotKind, what, OTHER_SOURCE).into()
+        let why = "this operation needs the other source; postrider init --source switches between them";
+        FatalProblem::new(Reason::SlotKind, what, why).into()
     }
 }
 
@@ -78,7 +72,7 @@ pub async fn source(admin: &Admin, slot: &str) -> Result<Source, Error> {
 }
 
 /// Like [`source()`]. `operation` decides which grant a privilege error suggests.
-pub(crate) async fn source_for(admin: &Admin, operation: Operation, slot: &str) -> Result<Source, Error> {
+pub async fn source_for(admin: &Admin, operation: Operation, slot: &str) -> Result<Source, Error> {
     if !has_polling_schema(admin).await? || !has_own_table(admin, "relay").await? {
         return Ok(Source::Wal);
     }
@@ -95,7 +89,7 @@ pub async fn has_polling_triggers(admin: &Admin, slot: &str) -> Result<bool, Err
 }
 
 /// Whether the polling functions are installed, even if a table has been dropped. This needs no privilege.
-pub(crate) async fn has_polling_schema(admin: &Admin) -> Result<bool, Error> {
+pub async fn has_polling_schema(admin: &Admin) -> Result<bool, Error> {
     let statement = "select from pg_proc p join pg_namespace n on n.oid = p.pronamespace
         where n.nspname = 'postrider' and p.proname = 'capture_triggers'";
     admin.exists("read the relay's source", Operation::Relay, statement, &[]).await
@@ -116,7 +110,7 @@ pub async fn require_source(admin: &Admin, slot: &str, expected: Source) -> Resu
 }
 
 /// Fails if the connection goes through a pooler, which cannot stream a slot.
-pub(crate) async fn require_direct_connection(admin: &Admin) -> Result<(), Error> {
+pub async fn require_direct_connection(admin: &Admin) -> Result<(), Error> {
     let what = format!("connect to {} as {}", admin.endpoint(), admin.0.server.user);
     if admin.0.server.pooler_detected() {
         return Err(sqlstate::pooler(&what).into());
@@ -170,17 +164,18 @@ pub async fn source_identity(admin: &Admin, source: Source) -> Result<String, Er
 }
 
 /// The current WAL insert position.
-pub(crate) async fn wal_end(admin: &Admin) -> Result<Lsn, Error> {
+pub async fn wal_end(admin: &Admin) -> Result<Lsn, Error> {
     end_of(admin, Source::Wal, "").await
 }
 
-pub(crate) async fn end_of(admin: &Admin, source: Source, slot: &str) -> Result<Lsn, Error> {
+/// The last position that `source` has for the relay `slot`.
+pub async fn end_of(admin: &Admin, source: Source, slot: &str) -> Result<Lsn, Error> {
     let end = position(admin, &source.end_sql(slot)).await?;
-    end.ok_or_else(|| Error::Outage("read the last position: no result".to_owned()))
+    end.ok_or_else(|| Error::Outage("read the last position: no result".into()))
 }
 
 /// Evaluates an SQL expression of type `pg_lsn`.
-pub(crate) async fn position(admin: &Admin, expression: &str) -> Result<Option<Lsn>, Error> {
+pub async fn position(admin: &Admin, expression: &str) -> Result<Option<Lsn>, Error> {
     let rows = admin
         .query("read a position", Operation::Operate, &format!("select {expression}::text"), &[])
         .await?;

@@ -5,7 +5,7 @@ use serde::Deserialize;
 
 use crate::connect::admin::Admin;
 use crate::connect::sqlstate::Operation;
-use crate::error::Error;
+use crate::error::{Error, Outage};
 use crate::sql::position::lsn;
 
 /// The SQL expression that produces [`StandbyFacts`]. Without `pg_read_all_stats`, the state of a walsender is null.
@@ -73,7 +73,7 @@ impl StandbyFacts {
     }
 
     /// Whether commits can wait for a synchronous standby.
-    pub(crate) fn has_synchronous(&self) -> bool {
+    pub fn has_synchronous(&self) -> bool {
         !self.synchronous_names.is_empty()
     }
 
@@ -118,12 +118,12 @@ impl StandbyFacts {
     }
 
     /// Adds a missing synchronous standby to an outage, of which it is the likely cause.
-    #[doc(hidden)]
     pub fn explain(&self, error: Error) -> Error {
         match (error, self.missing_synchronous()) {
-            (Error::Outage(why), Some(missing)) => {
-                Error::Outage(format!("{why}; {missing}: {}", Self::MISSING_ADVICE))
-            }
+            (Error::Outage(outage), Some(missing)) => Error::Outage(Outage {
+                message: format!("{outage}; {missing}: {}", Self::MISSING_ADVICE),
+                ..outage
+            }),
             (error, _) => error,
         }
     }

@@ -154,9 +154,6 @@ pub async fn record_takeover(
     listed: &Listed,
     inspection: &Inspection,
 ) -> Result<bool, Error> {
-    if !inspection.has_coverage {
-        return Ok(false);
-    }
     let polls = inspection.source().kind() == Source::Polling;
     record::update(admin, target.slot(), listed, Writer::Relay, |table| match listed.get(table.name) {
         Some(listing) => Some(Event::TakenOver(listing)),

@@ -1,6 +1,6 @@
 //! Finds the slots of other relays that nobody reads. One remains when `postgres.slot` is changed or `init` runs without it.
 
-use postrider_relay::internal::ShellCommand;
+use postrider_relay::ShellCommand;
 
 use crate::connect::admin::Admin;
 use crate::connect::sqlstate::Operation;

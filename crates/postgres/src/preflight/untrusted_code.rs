@@ -21,10 +21,14 @@ const INSTALLER: &str = "pg_proc p join pg_namespace n on n.oid = p.pronamespace
 
 /// The kind of statement that will run on a table. Each includes reading it.
 #[derive(Clone, Copy)]
-pub(crate) enum Access {
+pub enum Access {
+    /// Reading rows.
     Select,
+    /// Inserting rows.
     Insert,
+    /// Updating rows.
     Update,
+    /// Deleting rows.
     Delete,
 }
 
@@ -36,11 +40,7 @@ impl Access {
 }
 
 /// Fails if such a statement would run a function of a role that lacks the current role's privileges.
-pub(crate) async fn require_trusted_code(
-    admin: &Admin,
-    table: &TableName,
-    access: Access,
-) -> Result<(), Error> {
+pub async fn require_trusted_code(admin: &Admin, table: &TableName, access: Access) -> Result<(), Error> {
     let (command, verb) = match access {
         Access::Select => ("select", "reading"),
         Access::Insert => ("insert", "inserting into"),
@@ -72,7 +72,7 @@ pub(crate) async fn require_trusted_code(
 
 /// Lists the ways in which other roles could run code as the current role or as the installer.
 pub async fn untrusted_code(admin: &Admin, target: &RelayTarget) -> Result<Vec<FatalProblem>, Error> {
-    let access = target.marking().map_or(Access::Select, Access::of);
+    let access = target.marking.as_ref().map_or(Access::Select, Access::of);
     let mut problems = Vec::from_iter(untrusted_schema(admin).await?);
     for table in target.tables() {
         match require_trusted_code(admin, table, access).await {

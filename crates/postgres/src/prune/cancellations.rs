@@ -63,7 +63,6 @@ pub async fn prune_cancellations(admin: &Admin, target: &RelayTarget) -> Result<
 
 /// What a sweep has left in its table.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Remaining {
     /// All records. If the whole table had to be skipped, this and the next number are 1.
     pub records: u64,
@@ -115,7 +114,7 @@ pub async fn sweep_cancellations(admin: &Admin, target: &RelayTarget) -> Result<
     );
     let (mut superseded, mut unused) =
         (SUPERSEDED.to_owned(), format!("not exists ({STORED} where q.state not in {FINAL})"));
-    for outbox in source::outboxes(admin, target, target.mapping()).await? {
+    for outbox in source::outboxes(admin, target, &target.mapping).await? {
         if outbox.name == TableName::default_outbox() {
             // A partitioned outbox can hold earlier versions beside the current one.
             let rows = format!("select from {} o where {}", outbox.from(), outbox.has_id("c.outbox_id"));

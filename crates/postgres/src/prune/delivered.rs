@@ -3,8 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use postrider_relay::internal::ShellCommand;
-use postrider_relay::{Lsn, Role};
+use postrider_relay::{Lsn, Role, ShellCommand};
 use tokio_postgres::types::{PgLsn, Type};
 
 use crate::connect::admin::{Admin, QUERY_TIMEOUT};
@@ -24,7 +23,7 @@ use crate::{preflight, source};
 const NOW: &str = "select pg_snapshot_xmin(pg_current_snapshot())::text::bigint as xid, pg_current_wal_insert_lsn()::text as lsn";
 
 /// Writes a commit record, because a slot may not reach the insert position until more WAL follows it.
-pub(crate) const WRITE_WAL: &str = "select pg_current_xact_id()";
+pub const WRITE_WAL: &str = "select pg_current_xact_id()";
 
 const BEHIND: &str = include_str!("delivered/relays_behind.sql");
 
@@ -49,8 +48,6 @@ const KEPT: &str = "q.state in ('parked', 'released') or q.state = 'waiting'";
 pub struct DeliveredXid {
     xid: i64,
     lsn: Lsn,
-    /// Whether `init` has installed `sql/coverage.sql`.
-    has_coverage: bool,
     /// Whether rows are to be marked as published. The row of a scheduled event may be pruned, because the relay
     /// has stored its message, but it is not published yet.
     is_for_marking: bool,
@@ -59,9 +56,9 @@ pub struct DeliveredXid {
 }
 
 /// The rows of one table that the relays have passed.
-pub(crate) struct Passed {
+pub struct Passed {
     /// An SQL condition on the row `o`.
-    pub(crate) condition: String,
+    pub condition: String,
     /// The reasons why other rows will stay until an operator acts.
     pub(super) held_by: Vec<String>,
 }
@@ -82,19 +79,10 @@ async fn passed_xid(
 ) -> Result<DeliveredXid, Error> {
     inspection.check(target)?;
     inspection.check_backfill_done(target)?;
-    if !inspection.has_coverage {
-        inspection.check_no_gap(target)?;
-    }
     if !admin.0.logical {
         // There are no slots to wait for.
-        let xid = inspection.mark.and_then(|checkpoint| checkpoint.xid.parse().ok()).unwrap_or(0);
-        return Ok(DeliveredXid {
-            xid,
-            lsn: Lsn(u64::MAX),
-            has_coverage: true,
-            is_for_marking: false,
-            is_for_own_slot,
-        });
+        let xid = inspection.checkpoint.and_then(|checkpoint| checkpoint.xid.parse().ok()).unwrap_or(0);
+        return Ok(DeliveredXid { xid, lsn: Lsn(u64::MAX), is_for_marking: false, is_for_own_slot });
     }
     let now = admin.query(WHAT, Operation::Relay, NOW, &[]).await?;
     let (xid, end): (i64, String) =
@@ -106,13 +94,7 @@ async fn passed_xid(
     while Instant::now() < deadline && admin.exists(WHAT, Operation::Relay, BEHIND, &[&end, slot]).await? {
         tokio::time::sleep(CATCH_UP_POLL).await;
     }
-    Ok(DeliveredXid {
-        xid,
-        lsn,
-        has_coverage: inspection.has_coverage,
-        is_for_marking: false,
-        is_for_own_slot,
-    })
+    Ok(DeliveredXid { xid, lsn, is_for_marking: false, is_for_own_slot })
 }
 
 /// Like [`delivered_xid`], but also waits for a polling relay. Its rows may be deleted as soon as they are
@@ -142,14 +124,7 @@ async fn published_within(
     let inspection = preflight::inspect(admin, target).await?;
     if inspection.check_backfill_done(target).is_err() {
         inspection.check(target)?;
-        let has_coverage = inspection.has_coverage;
-        return Ok(DeliveredXid {
-            xid: 0,
-            lsn: Lsn(0),
-            has_coverage,
-            is_for_marking: true,
-            is_for_own_slot: false,
-        });
+        return Ok(DeliveredXid { xid: 0, lsn: Lsn(0), is_for_marking: true, is_for_own_slot: false });
     }
     wait_for_poller(admin, target, passed_xid(admin, target, inspection, false, limit).await?, limit).await
 }
@@ -158,7 +133,7 @@ async fn published_within(
 /// waits for that relay to catch up only if `waits` is true.
 ///
 /// It returns `Ok(Err(problem))` if the relay's position cannot be trusted, for example because its slot is lost.
-pub(crate) async fn own_limits(
+pub async fn own_limits(
     admin: &Admin,
     target: &RelayTarget,
     waits: bool,
@@ -219,20 +194,7 @@ struct Limit {
 impl Limits {
     /// Compares the relays with `point`. A partition that appears after this call has no passed row.
     pub async fn read(admin: &Admin, target: &RelayTarget, point: DeliveredXid) -> Result<Self, Error> {
-        let DeliveredXid { xid, lsn, has_coverage, .. } = point;
-        let statement = if has_coverage {
-            DELIVERED_BELOW.to_owned()
-        } else {
-            // Until `init` upgrades the schema, only the position of this relay's slot is known.
-            format!(
-                "select $1 as slot, t.relid as relation, null as held,
-                   greatest(0, {}, case when s.confirmed_flush_lsn >= $4 then $3 end) as below
-                 from pg_replication_slots s, unnest($2::regclass[]) root,
-                   lateral (select relid::oid from pg_partition_tree(root) union select root::oid) t
-                 where s.slot_name = $1 and s.wal_status <> 'lost'",
-                full_xid("s.catalog_xmin")
-            )
-        };
+        let DeliveredXid { xid, lsn, .. } = point;
         let tables: Vec<String> = target.tables().iter().map(ToString::to_string).collect();
         let parameters: [Parameter<'_>; 4] = [
             (&target.slot(), Type::TEXT),
@@ -241,7 +203,9 @@ impl Limits {
             (&PgLsn::from(lsn.0), Type::PG_LSN),
         ];
         let mut relations = BTreeMap::new();
-        for row in admin.query_within(WHAT, Operation::Relay, QUERY_TIMEOUT, &statement, &parameters).await? {
+        for row in
+            admin.query_within(WHAT, Operation::Relay, QUERY_TIMEOUT, DELIVERED_BELOW, &parameters).await?
+        {
             let slot: String = row.get("slot");
             if point.is_for_own_slot && slot != target.slot() {
                 continue;
@@ -255,7 +219,7 @@ impl Limits {
     }
 
     /// Finds the rows of one table that are behind every relay and outside every gap.
-    pub(crate) async fn passed_rows(&self, admin: &Admin, outbox: &Outbox) -> Result<Passed, Error> {
+    pub async fn passed_rows(&self, admin: &Admin, outbox: &Outbox) -> Result<Passed, Error> {
         let (mut cases, mut holds) = (Vec::new(), BTreeSet::new());
         for row in admin.query(WHAT, Operation::Relay, RELATIONS, &[&outbox.oid.to_string()]).await? {
             let relation: u32 = row.get("relation");
@@ -300,8 +264,7 @@ pub(crate) async fn quarantined_rows_among(
     let scheduled = if point.is_for_marking { " or q.state = 'scheduled'" } else { "" };
     let undelivered = format!("from postrider.quarantine q where ({KEPT}{scheduled}) and {among}");
     let id = outbox.part(Role::Id);
-    let stored_id = if point.has_coverage { "q.outbox_id" } else { "q.message_id" };
-    let unidentified = if id.is_some() && point.has_coverage { "q.outbox_id is null" } else { "true" };
+    let unidentified = if id.is_some() { "q.outbox_id is null" } else { "true" };
     let exist = format!(
         "select exists (select {undelivered}) as kept, exists (select {undelivered} and {unidentified}) as unidentified"
     );
@@ -309,7 +272,7 @@ pub(crate) async fn quarantined_rows_among(
     let exists = |column: &str| exist.first().is_some_and(|row| row.get(column));
     let mut terms = vec!["false".to_owned()];
     if let Some(id) = id.filter(|_| exists("kept")) {
-        terms.push(format!("exists (select {undelivered} and {stored_id} = format('%s', {id}))"));
+        terms.push(format!("exists (select {undelivered} and q.outbox_id = format('%s', {id}))"));
     }
     if exists("unidentified") {
         terms.push(format!(

@@ -96,7 +96,7 @@ pub(crate) async fn delete_batch(
 }
 
 /// Runs a statement on the inbox in a transaction of its own, with plans that follow its indexes.
-pub(crate) async fn query_by_index(
+pub async fn query_by_index(
     admin: &Admin,
     what: &str,
     operation: Operation,

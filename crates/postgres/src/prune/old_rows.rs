@@ -13,7 +13,6 @@ use crate::connect::admin::Admin;
 use crate::connect::sqlstate::Operation;
 use crate::error::{Error, FatalProblem, Reason};
 use crate::outbox_table::Outbox;
-use crate::preflight::schema_level::SchemaLevel;
 use crate::source;
 use crate::sql::quote::{comma_list, double_quoted, literal, quoted};
 use crate::sql::state::RowState::{Cancelled, Scheduled};
@@ -237,25 +236,18 @@ impl Facts {
 ///
 /// A row does not wait for its due time if that would not help a replay, or if the time never comes. It does not wait in a
 /// daily partition either, because it would keep the partition.
-pub(super) async fn with_due_time(
-    admin: &Admin,
-    outbox: &Outbox,
-    facts: &Facts,
-    old: String,
-) -> Result<String, Error> {
-    let Some(due) = outbox.due_time() else { return Ok(old) };
+pub(super) fn with_due_time(outbox: &Outbox, facts: &Facts, old: String) -> String {
+    let Some(due) = outbox.due_time() else { return old };
     let mut cases = Vec::new();
     if facts.daily_partitions {
         cases.push(format!("when o.tableoid <> {}::oid then true", facts.default_partition));
     }
     cases.push(format!("when ({due} >= {}) is not true then true", facts.cutoff));
     let is_over = match outbox.id_text() {
-        Some(id) if SchemaLevel::read(admin).await? >= SchemaLevel::SCHEDULING => {
-            is_withdrawn(&id, &due, &outbox.written_time())
-        }
-        _ => format!("{due} = 'infinity'"),
+        Some(id) => is_withdrawn(&id, &due, &outbox.written_time()),
+        None => format!("{due} = 'infinity'"),
     };
-    Ok(format!("{old} and case {} else {is_over} end", cases.join(" ")))
+    format!("{old} and case {} else {is_over} end", cases.join(" "))
 }
 
 /// An SQL condition that holds if no relay will send the timer of the row `o` at its due time. That is so in three cases:

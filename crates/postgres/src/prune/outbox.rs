@@ -64,7 +64,7 @@ pub async fn outbox_prune(
 ) -> Result<Pruned, Error> {
     require_prunable_safely(admin, target, table, dry_run).await?;
     let pruned = prune_table(admin, target, table, retention, limits, dry_run, on_progress).await;
-    pruned.map_err(|error| with_grants(error, table, target.archive(), &admin.0.server.user))
+    pruned.map_err(|error| with_grants(error, table, target.archive.as_ref(), &admin.0.server.user))
 }
 
 pub(super) async fn require_prunable_safely(
@@ -75,7 +75,7 @@ pub(super) async fn require_prunable_safely(
 ) -> Result<(), Error> {
     preflight::require_trusted_code(admin, table, if dry_run { Access::Select } else { Access::Delete })
         .await?;
-    match target.archive().filter(|_| !dry_run) {
+    match target.archive.as_ref().filter(|_| !dry_run) {
         Some(archive) => preflight::require_trusted_code(admin, archive, Access::Insert).await,
         None => Ok(()),
     }
@@ -91,15 +91,15 @@ async fn prune_table(
     on_progress: &mut (dyn FnMut(u64, u64) + Send),
 ) -> Result<Pruned, Error> {
     let facts = Facts::read(admin, table, retention).await?;
-    let mut columns = target.mapping().clone();
+    let mut columns = target.mapping.clone();
     columns.id.column = retention.id.as_str().into();
     let Some((facts, outbox)) = facts.zip(source::outbox(admin, table, &columns).await?) else {
-        return Err(Error::Outage(format!("inspect the outbox: there is no table {table}")));
+        return Err(Error::Outage(format!("inspect the outbox: there is no table {table}").into()));
     };
     let outbox = outbox.with_due(target);
-    let old = with_due_time(admin, &outbox, &facts, facts.old(table, retention)?).await?;
+    let old = with_due_time(&outbox, &facts, facts.old(table, retention)?);
     source::create_helper_functions(admin, PRUNE, &old).await?;
-    let archive = match target.archive() {
+    let archive = match &target.archive {
         Some(name) => Some(archive_statement(admin, &outbox, name).await?),
         None => None,
     };

@@ -39,13 +39,6 @@ pub(super) async fn create_partitions(admin: &Admin) -> Result<(), Error> {
     const WHAT: &str = "create the outbox's next partitions";
     /// Four steps are needed, and a few more if one of them has to be repeated.
     const STEPS_MAX: u32 = 10;
-    let has_steps = "select where to_regproc('postrider.advance_outbox_partitions') is not null";
-    if !admin.exists(WHAT, Operation::Relay, has_steps, &[]).await? {
-        // `init` has not upgraded the schema yet.
-        return retry_while_locked(admin, WHAT, "select postrider.create_outbox_partitions()", &[])
-            .await
-            .map(drop);
-    }
     for _ in 0..STEPS_MAX {
         let step = "select where postrider.advance_outbox_partitions()";
         if retry_while_locked(admin, WHAT, step, &[]).await?.is_empty() {
@@ -65,7 +58,7 @@ pub(super) async fn drop_partitions(
     let age = interval_text(retention.older_than);
     loop {
         let parameters = [age.as_str(), target.slot()];
-        let found = if target.archive().is_some() {
+        let found = if target.archive.is_some() {
             drop_empty_partition(admin, &parameters).await?
         } else {
             retry_while_locked(admin, "drop a partition of the outbox", DROP_PARTITION, &parameters).await?

@@ -42,7 +42,7 @@ pub(crate) const ON_DELETE: &str = "8";
 pub(crate) const ON_UPDATE: &str = "16";
 
 /// Why a rehearsal that did not fail is incomplete, if it is.
-pub(crate) type Untried = Option<String>;
+pub type Untried = Option<String>;
 
 /// A row of the outbox.
 pub(crate) struct Sample {
@@ -88,7 +88,7 @@ pub(crate) struct Change<'a> {
 }
 
 /// Tries to delete a row and to copy it to the archive. No partition is created or dropped, because both would block inserts.
-pub(crate) async fn prune(
+pub async fn prune(
     admin: &Admin,
     target: &RelayTarget,
     outbox: &Outbox,
@@ -99,9 +99,9 @@ pub(crate) async fn prune(
     let table = &outbox.name;
     require_prunable_safely(admin, target, table, false).await?;
     let Some(facts) = Facts::read(admin, table, retention).await? else { return Ok(None) };
-    let old = with_due_time(admin, outbox, &facts, facts.old(table, retention)?).await?;
+    let old = with_due_time(outbox, &facts, facts.old(table, retention)?);
     let untried = if facts.daily_partitions { fire_event_triggers(admin).await? } else { None };
-    let archive = match target.archive() {
+    let archive = match &target.archive {
         Some(name) => Some(archive_statement(admin, outbox, name).await?),
         None => None,
     };
@@ -126,7 +126,8 @@ pub(crate) async fn prune(
         Ok(sample)
     };
     let sample = admin.rehearse(WHAT, delete).await;
-    let sample = sample.map_err(|error| with_grants(error, table, target.archive(), &admin.0.server.user))?;
+    let sample =
+        sample.map_err(|error| with_grants(error, table, target.archive.as_ref(), &admin.0.server.user))?;
     require_no_referrer(admin, WHAT, sample.as_ref()).await?;
     let statement = format!("delete from {} returning true", stand_in(outbox));
     let change = Change { what: WHAT, event: ON_DELETE, is_constrained: false, statement };

@@ -52,8 +52,7 @@ mod tests {
 
     #[test]
     fn only_lock_errors_are_retried() {
-        let is_locked = |text: &str| Error::Outage(text.to_owned()).is_conflict();
-        assert!(is_locked("prune: canceling statement due to lock timeout (SQLSTATE 55P03)"));
-        assert!(!is_locked("prune: out of memory (SQLSTATE 53200)"));
+        assert!(Error::reported("prune: canceling statement due to lock timeout", "55P03").is_conflict());
+        assert!(!Error::reported("prune: out of memory", "53200").is_conflict());
     }
 }

@@ -10,9 +10,8 @@ use tokio_postgres::SimpleQueryMessage;
 use super::{Quarantine, Transaction, waiting};
 use crate::connect::admin::Session;
 use crate::connect::sqlstate::{self, Operation};
-use crate::error::{Condition, Error};
-use crate::preflight::schema_level::SchemaLevel;
-use crate::preflight::source_kind::{POLLS, Source};
+use crate::error::Error;
+use crate::preflight::source_kind::Source;
 use crate::sql::decisions_seen::DecisionsSeen;
 use crate::sql::quote::literal;
 
@@ -46,7 +45,6 @@ impl Quarantine {
             slot: &self.slot,
             what,
             confirmed,
-            schema: found.schema,
             is_unlogged: found.is_unlogged,
             last_decision: found.last_decision,
             seen_decision: found.seen_decision,
@@ -70,12 +68,10 @@ impl Quarantine {
                 "active_pid as pid, confirmed_flush_lsn from pg_replication_slots where slot_name = {slot}"
             ),
         };
-        let (start, polls, level) = (self.admin.0.client.begin_sql(), self.lease.is_some(), SchemaLevel::SQL);
-        let (row, needs_lock) =
-            (format!("slot = {slot} and ({POLLS}) = {polls}"), waiting::needs_lock(task, &slot));
-        let records_session =
-            self.must_record_session().then(|| format!(" or {level} >= {}", SchemaLevel::DECISIONS.0));
-        let records_session = records_session.unwrap_or_default();
+        let start = self.admin.0.client.begin_sql();
+        let row = format!("slot = {slot} and (source = 'polling') = {}", self.lease.is_some());
+        let needs_lock =
+            if self.is_session_recorded { waiting::needs_lock(task, &slot) } else { "true".to_owned() };
         // Server-side timeouts end an abandoned or frozen transaction, whose lock would block the next relay.
         format!(
             "{start};
@@ -83,12 +79,11 @@ impl Quarantine {
              set local statement_timeout = {limit_ms};
              set local lock_timeout = {lock_ms};
              set local idle_in_transaction_session_timeout = {idle_ms};
-             select 1 from postrider.relay r where {row} and ({needs_lock}{records_session}) for update;
-             select slot, j ->> 'last_decision' as last, j ->> 'decisions_seen' as seen
-             from postrider.relay r, to_jsonb(r) j where {row};
+             select 1 from postrider.relay r where {row} and ({needs_lock}) for update;
+             select slot, last_decision as last, decisions_seen as seen from postrider.relay where {row};
              select {holder_and_position};
-             select {level} as level, exists (select from pg_class
-               where oid = to_regclass('postrider.quarantine') and relpersistence <> 'p');
+             select exists (select from pg_class
+               where oid = to_regclass('postrider.quarantine') and relpersistence <> 'p') as is_unlogged;
              {plans}"
         )
     }
@@ -96,15 +91,12 @@ impl Quarantine {
     /// Explains why this relay may not run a task.
     fn refusal(&self, what: &str, found: &Found) -> Error {
         if self.lease.is_some() {
-            Error::with_condition(
-                Condition::SessionOver,
-                format!("{what}: this relay no longer has the lease"),
-            )
+            Error::session_over(format!("{what}: this relay no longer has the lease"))
         } else if found.holder == self.walsender_pid && !found.is_recorded {
             Error::outage(what, format!("the slot {} is not recorded in postrider.relay", self.slot))
         } else {
             let held = found.holder.map_or("free".to_owned(), |pid| format!("held by pid {pid}"));
-            Error::with_condition(Condition::SessionOver, format!("{what}: the slot is {held}"))
+            Error::session_over(format!("{what}: the slot is {held}"))
         }
     }
 }
@@ -120,7 +112,6 @@ struct Found {
     holder: Option<i32>,
     /// The acknowledged position, unless the slot is missing or the lease is lost.
     confirmed: Option<Lsn>,
-    schema: SchemaLevel,
     is_unlogged: bool,
 }
 
@@ -139,11 +130,7 @@ impl Found {
                     found.holder = row.get(0).and_then(|pid| pid.parse().ok());
                     found.confirmed = row.get(1).and_then(|lsn| lsn.parse().ok());
                 }
-                "level" => {
-                    found.schema =
-                        SchemaLevel(row.get(0).and_then(|level| level.parse().ok()).unwrap_or_default());
-                    found.is_unlogged = row.get(1) == Some("t");
-                }
+                "is_unlogged" => found.is_unlogged = row.get(0) == Some("t"),
                 _ => {}
             }
         }

@@ -5,10 +5,8 @@
 use std::collections::HashMap;
 use std::ops::Range;
 
-use postrider_relay::quarantine::task::{
-    Erasures, Refresh, RowCause, RowCounts, RowToStore, Task, TaskOutput,
-};
-use postrider_relay::quarantine::{AggregateHash, Scope};
+use postrider_relay::quarantine::task::{Erasures, Refresh, RowCounts, Task, TaskOutput};
+use postrider_relay::quarantine::{AggregateHash, NewRow, RowCause, Scope};
 use postrider_relay::{Lsn, Position};
 use tokio_postgres::Row;
 use tokio_postgres::types::{PgLsn, Type};
@@ -16,7 +14,6 @@ use tokio_postgres::types::{PgLsn, Type};
 use super::waiting::INDEX_SCANS_ONLY;
 use super::{Parameter, Transaction, key, row_position, store};
 use crate::error::Error;
-use crate::preflight::schema_level::SchemaLevel;
 use crate::sql::decisions_seen::DecisionsSeen;
 use crate::sql::position::{self, RowError};
 use crate::sql::state::RowState;
@@ -43,10 +40,10 @@ impl Head {
 }
 
 impl Transaction<'_> {
-    /// Lets commands change the rows while this session is active. Any task does this once the schema allows it, because
-    /// `init` can run at any time.
+    /// Tells commands that this session may load rows. The first task does this, and so does the first one after a
+    /// replacement of the walsender.
     pub(super) async fn record_session(&self, task: &Task) -> Result<(), Error> {
-        if !self.owner.must_record_session() || self.schema < SchemaLevel::DECISIONS {
+        if self.owner.is_session_recorded {
             return Ok(());
         }
         let decode = |row: &Row| {
@@ -83,9 +80,7 @@ impl Transaction<'_> {
     /// Runs [`Task::Refresh`].
     pub(super) async fn refresh(&self, refresh: &Refresh) -> Result<TaskOutput, Error> {
         let request = &refresh.decision.command.request;
-        if self.schema >= SchemaLevel::DECISIONS
-            && let Some(old) = self.read_seen().await?
-        {
+        if let Some(old) = self.read_seen().await? {
             let mut seen = DecisionsSeen { last: refresh.seen, unsettled: refresh.unsettled.clone(), ..old };
             if refresh.delivered > 0 {
                 seen.delivered.entry(request.id).or_insert(refresh.delivered as u64);
@@ -110,7 +105,7 @@ impl Transaction<'_> {
     /// Whether a decision other than `id` is now the last one.
     pub(super) async fn has_decision_since(&self, id: i64) -> Result<bool, Error> {
         let statement = "select from postrider.relay where slot = $1 and last_decision <> $2";
-        Ok(self.schema >= SchemaLevel::DECISIONS && self.execute(statement, &[(&id, Type::INT8)]).await? > 0)
+        Ok(self.execute(statement, &[(&id, Type::INT8)]).await? > 0)
     }
 
     /// The aggregates that were discarded as a whole, each with the positions of the followers that the slot may send.
@@ -128,7 +123,7 @@ impl Transaction<'_> {
     }
 
     /// Discards those of the newly stored rows that precede a discard of their whole aggregate.
-    async fn discard_followers(&self, rows: &[(AggregateHash, &RowToStore)]) -> Result<(), Error> {
+    async fn discard_followers(&self, rows: &[(AggregateHash, &NewRow)]) -> Result<(), Error> {
         if !self.may_have_decisions().await? {
             return Ok(());
         }
@@ -148,7 +143,7 @@ impl Transaction<'_> {
     }
 
     async fn may_have_decisions(&self) -> Result<bool, Error> {
-        Ok(self.owner.follows_decisions && self.last_decision > 0 && self.may_read_requests().await?)
+        Ok(self.last_decision > 0 && self.may_read_requests().await?)
     }
 
     /// Returns the heads of these aggregates and of the aggregates of these rows.
@@ -179,18 +174,18 @@ impl Transaction<'_> {
     ///
     /// A follower is stored only because an earlier event of its aggregate is undelivered. If that event has been
     /// discarded or deleted since, the follower is released.
-    pub(super) async fn follow_heads(&self, rows: &[RowToStore]) -> Result<Vec<AggregateHash>, Error> {
+    pub(super) async fn follow_heads(&self, rows: &[NewRow]) -> Result<Vec<AggregateHash>, Error> {
         let ordered = rows.iter().filter(|stored| stored.scope == Scope::Key);
         let ordered: Vec<_> = ordered
             .filter_map(|stored| Some((AggregateHash::of(stored.aggregate.as_ref()?), stored)))
             .collect();
-        if ordered.is_empty() || !self.owner.follows_decisions {
+        if ordered.is_empty() {
             return Ok(Vec::new());
         }
         // With stale statistics, the planner would read all rows of an aggregate to find the first.
         self.batch(INDEX_SCANS_ONLY).await?;
         self.discard_followers(&ordered).await?;
-        let mut new = HashMap::<_, Vec<&RowToStore>>::new();
+        let mut new = HashMap::<_, Vec<&NewRow>>::new();
         for (key, stored) in ordered {
             new.entry(key).or_default().push(stored);
         }
@@ -198,8 +193,8 @@ impl Transaction<'_> {
             (Vec::new(), Vec::new(), Vec::new(), 0);
         for Head { key, row } in self.heads(&new.keys().copied().collect::<Vec<_>>(), &[]).await? {
             let Some((first, state)) = row else { continue };
-            let is_orphan = |stored: &&RowToStore| {
-                stored.position == first && stored.cause == Some(RowCause::Follower) && !stored.released
+            let is_orphan = |stored: &&NewRow| {
+                stored.position == first && stored.cause == RowCause::Follower && !stored.released
             };
             let has_orphan = new[&key].iter().any(is_orphan);
             orphans += usize::from(has_orphan);

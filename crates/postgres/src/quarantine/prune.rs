@@ -15,7 +15,6 @@ use tokio_postgres::types::{PgLsn, Type};
 
 use super::{Parameter, Transaction, row_position};
 use crate::error::Error;
-use crate::preflight::schema_level::SchemaLevel;
 use crate::preflight::source_kind::Source;
 use crate::source;
 use crate::sql::position;
@@ -26,7 +25,7 @@ use crate::sql::text::{Sql, sql};
 /// The number of rows scanned, and of requests deleted, per transaction.
 const ROWS: i64 = 500;
 
-/// Earlier releases did not grant DELETE.
+/// A custom role may lack DELETE.
 const PRIVILEGES: &str = "
 select has_table_privilege('postrider.quarantine', 'delete') is true as may_delete_rows,
   has_table_privilege(to_regclass('postrider.command'), 'delete') is true as may_delete_requests";
@@ -44,7 +43,7 @@ delete from postrider.quarantine where ctid = any (array(
 
 /// Deletes up to $3 requests older than $2 seconds that are for this slot or name no slot.
 /// A replay's start and cancellation are kept while it may still have events to send, and so is an erasure.
-fn delete_requests(schema: SchemaLevel, source: Source) -> String {
+fn delete_requests(source: Source) -> String {
     let is_passed = match source {
         Source::Wal => "age(c.xmin) > (select age(s.catalog_xmin) from pg_replication_slots s where s.slot_name = $1)",
         Source::Polling => "case when c.argument ? 'erasure' then (c.argument #> '{erasure,until_us}' >= (
@@ -55,9 +54,8 @@ fn delete_requests(schema: SchemaLevel, source: Source) -> String {
            select c.ctid from postrider.command c
            where c.requested_at < now() - $2 * interval '1 second' and coalesce(c.argument ->> 'slot', $1) = $1
              and {is_passed}
-             and case when c.verb in ('start_replay', 'cancel_replay') then (c.id >= ({})) is not true else true end
-           order by c.id limit $3))",
-        schema.or_null(SchemaLevel::SCHEDULING, &OLDEST_REPLAY)
+             and case when c.verb in ('start_replay', 'cancel_replay') then (c.id >= ({OLDEST_REPLAY})) is not true else true end
+           order by c.id limit $3))"
     )
 }
 
@@ -82,7 +80,7 @@ impl Transaction<'_> {
         let mut requests = 0;
         if may_delete_requests {
             let parameters: [Parameter<'_>; 2] = [(&keep_s, Type::FLOAT8), (&ROWS, Type::INT8)];
-            requests = self.execute(&delete_requests(self.schema, self.source), &parameters).await?;
+            requests = self.execute(&delete_requests(self.source), &parameters).await?;
         }
         let (rows, next) = if may_delete_rows { self.prune_rows(after, keep_s).await? } else { (0, None) };
         Ok(TaskOutput::Pruned { rows, requests, next })
@@ -127,9 +125,8 @@ impl Transaction<'_> {
         parameters: &[Parameter<'_>],
     ) -> Result<Vec<String>, Error> {
         let decisions = format!(
-            "select ctid::text as place, coalesce({}, message_id) as id, timestamp_s from postrider.quarantine q
-             where {expired} and {IS_DECISION}",
-            self.schema.or_null(SchemaLevel::OUTBOX_IDS, "outbox_id")
+            "select ctid::text as place, coalesce(outbox_id, message_id) as id, timestamp_s from postrider.quarantine q
+             where {expired} and {IS_DECISION}"
         );
         let all: Vec<String> = self.query(&decisions, parameters, |row| Ok(row.try_get("place")?)).await?;
         if all.is_empty() {
@@ -157,7 +154,7 @@ impl Transaction<'_> {
     ) -> Result<Vec<String>, Error> {
         let (admin, target) = (&self.owner.admin, &self.owner.target);
         let mut needed = Vec::new();
-        for outbox in source::outboxes(admin, target, target.mapping()).await? {
+        for outbox in source::outboxes(admin, target, &target.mapping).await? {
             let statement = format!(
                 "with d as materialized ({decisions}) select d.place from d where {}",
                 outbox.has_row("d.id", "d.timestamp_s")
@@ -175,9 +172,8 @@ impl Transaction<'_> {
         if places.is_empty() {
             return Ok(());
         }
-        let further = if self.schema >= SchemaLevel::ROUTES { ", further = null" } else { "" };
         let statement = format!(
-            "update postrider.quarantine set {WITHOUT_MESSAGE}{further} where ctid = any (array(
+            "update postrider.quarantine set {WITHOUT_MESSAGE} where ctid = any (array(
                select ctid from postrider.quarantine q
                where slot = $1 and ctid = any ($2::tid[]) and {IS_DECISION}
                  and (body is not null or headers::text <> '{{}}' or outbox_row is not null)

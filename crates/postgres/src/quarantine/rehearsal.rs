@@ -3,8 +3,8 @@
 use std::sync::Mutex;
 use std::time::Duration;
 
-use postrider_relay::quarantine::task::{RowCause, RowToStore, Survey, Task, TaskOutput};
-use postrider_relay::quarantine::{NewRow, Scope, StoredMessage};
+use postrider_relay::quarantine::task::{Survey, Task, TaskOutput};
+use postrider_relay::quarantine::{NewRow, RowCause, Scope, StoredMessage};
 use postrider_relay::{AggregateKey, Lsn, Position, Reason};
 use tokio::time::timeout;
 
@@ -13,7 +13,6 @@ use crate::connect::admin::Admin;
 use crate::connect::rehearsal::{SCRATCH_SLOT, require_effect};
 use crate::connect::sqlstate::Operation;
 use crate::error::Error;
-use crate::preflight::schema_level::SchemaLevel;
 use crate::preflight::source_kind::Source;
 use crate::sql::target::RelayTarget;
 
@@ -26,15 +25,13 @@ const CENTURY: Duration = Duration::from_secs(100 * 365 * 86_400);
 /// neither the slot nor a lock that a relay takes.
 ///
 /// A role without DELETE cannot finish a waiting event. That is an error only if the relay `spills`.
-pub(crate) async fn rehearse(
+pub async fn rehearse(
     admin: &Admin,
     target: &RelayTarget,
     source: Source,
     spills: bool,
 ) -> Result<(), Error> {
-    let schema = SchemaLevel::read(admin).await?;
     let owner = Quarantine {
-        follows_decisions: false,
         is_session_recorded: false,
         admin: admin.clone(),
         target: target.clone(),
@@ -55,7 +52,6 @@ pub(crate) async fn rehearse(
             slot: SCRATCH_SLOT,
             what,
             confirmed: Lsn(0),
-            schema,
             is_unlogged: false,
             change: Mutex::default(),
             row_by_row: false,
@@ -65,8 +61,7 @@ pub(crate) async fn rehearse(
         Ok::<_, Error>((output, transaction.change.into_inner().unwrap_or_default()))
     };
     let may_delete = format!("select where has_table_privilege('{TABLE}', 'delete')");
-    let has_waiting_rows = schema >= SchemaLevel::SCHEDULING
-        && (spills || admin.exists(WHAT, Operation::Relay, &may_delete, &[]).await?);
+    let has_waiting_rows = spills || admin.exists(WHAT, Operation::Relay, &may_delete, &[]).await?;
     let (failed, waiting) = (row(0, RowCause::Route), row(1, RowCause::BusyAggregate));
     let steps = async {
         perform(Task::Open { positions: 1 }).await?;
@@ -91,10 +86,10 @@ pub(crate) async fn rehearse(
     admin.rehearse(WHAT, steps).await
 }
 
-fn row(index: u32, cause: RowCause) -> RowToStore {
+fn row(index: u32, cause: RowCause) -> NewRow {
     let has_failed = cause == RowCause::Route;
     let name = || Some("doctor".into());
-    let row = NewRow {
+    NewRow {
         position: Position { commit_lsn: Lsn(1), index },
         scope: Scope::Key,
         released: has_failed,
@@ -103,7 +98,7 @@ fn row(index: u32, cause: RowCause) -> RowToStore {
         attempts: 0,
         aggregate: Some(AggregateKey::new("doctor", &index.to_string())),
         committed_us: 0,
-        draft: StoredMessage {
+        message: StoredMessage {
             exchange: Some("doctor".into()),
             routing_key: name(),
             message_id: name(),
@@ -111,6 +106,10 @@ fn row(index: u32, cause: RowCause) -> RowToStore {
             body: Some("{}".into()),
             ..StoredMessage::default()
         },
-    };
-    RowToStore { cause: Some(cause), ..row.into() }
+        cause,
+        due_us: None,
+        replay: None,
+        is_erased: false,
+        row_key: None,
+    }
 }

@@ -1,47 +1,24 @@
 //! Retries failed events: releases rows automatically, reads the released rows in batches, and stores their results.
 
-use std::collections::HashSet;
-use std::sync::Arc;
-use std::time::SystemTime;
-
-use bytes::Bytes;
 use postrider_relay::Position;
-use postrider_relay::quarantine::task::{RowCause, TaskOutput};
-use postrider_relay::quarantine::{AggregateHash, FailedRetry, RowToRetry, Scope, StoredMessage};
+use postrider_relay::quarantine::task::TaskOutput;
+use postrider_relay::quarantine::{AggregateHash, FailedRetry};
 use tokio_postgres::Row;
 use tokio_postgres::types::Type;
 
-use super::text_encoding::TextEncoding;
-use super::{Parameter, Transaction, headers, more_messages, row_position, store};
+use super::read::stored_row;
+use super::store::SIZE;
+use super::{Parameter, Transaction, row_position};
 use crate::error::Error;
-use crate::preflight::schema_level::SchemaLevel;
-use crate::sql::position::{self, RowError};
+use crate::sql::position;
 use crate::sql::state::RowState::{Delivered, Parked, Released};
-use crate::sql::state::{FINAL, UNDELIVERED};
+use crate::sql::state::UNDELIVERED;
 
-/// Selects the rows at the positions in the arrays $2 and $3, in that order, with `more_columns` after those that
-/// [`released`] decodes. It omits a row that an operator has erased or cancelled since the row was picked.
-pub(super) fn rows_statement(schema: SchemaLevel, more_columns: &str) -> String {
-    let further = schema.or_null(SchemaLevel::ROUTES, "further");
-    format!(
-        "select q.*
-         from unnest($2, $3) with ordinality n (commit_lsn, index, at)
-         cross join lateral (
-           select commit_lsn, index, scope, aggregate_key, committed_at, exchange, routing_key, message_id,
-             event_type, correlation_id, content_type, timestamp_s, headers::text, body, outbox_row::text,
-             {further}::text as further {more_columns}, state
-           from postrider.quarantine
-           where slot = $1 and commit_lsn = n.commit_lsn and index = n.index limit 1) q
-         where q.state not in {FINAL}
-         order by n.at"
-    )
-}
-
-/// Marks the row at position ($2, $3) as delivered. If $4 is true, this overrides a decision that came after
+/// Marks the row at position ($2, $3) as delivered. This overrides a decision that came after
 /// the row was read.
 const DELIVERED: &str = "
 update postrider.quarantine set state = 'delivered', changed_at = now()
-where slot = $1 and commit_lsn = $2 and index = $3 and (state = 'released' or $4 and state <> 'delivered')";
+where slot = $1 and commit_lsn = $2 and index = $3 and state <> 'delivered'";
 
 /// Parks the remaining released rows of aggregate $2.
 const PARK_FOLLOWERS: &str = "
@@ -49,14 +26,13 @@ update postrider.quarantine set state = 'parked', changed_at = now()
 where slot = $1 and aggregate_key = $2 and state = 'released' and scope = 'key'";
 
 /// Selects the first row of each unit to release: the probes, and the units of routes that work again.
-fn units_to_release(schema: SchemaLevel) -> String {
-    let cause = schema.or_null(SchemaLevel::SCHEDULING, "cause");
+fn units_to_release() -> String {
     format!(
         "with undelivered as (
       select commit_lsn, index, state, reason, exchange, routing_key, changed_at,
              case when scope = 'key' then aggregate_key end as key,
              -- Earlier releases stored no cause, but their texts for a failed route are known.
-             coalesce({cause} in ('route', 'follower'),
+             coalesce(cause in ('route', 'follower'),
                       reason in ('unrouted', 'unconfirmed', 'follower')
                       or reason = 'channel_closed' and detail ~ '^(not tried|[^:]*: 40[34] )')
              -- An operator's decision stands, unless it was a retry.
@@ -110,8 +86,7 @@ select distinct aggregate_key from postrider.quarantine
 where slot = $1 and state = 'released' and scope = 'key' and aggregate_key is not null";
 
 impl Transaction<'_> {
-    /// Reads the oldest released rows that are not in flight, up to `rows` rows and `bytes` of bodies. A
-    /// single larger row is still returned. A first query picks rows by size, and a second one fetches them.
+    /// Reads the oldest released rows that are not in flight, up to `rows` rows and `bytes`.
     pub(super) async fn page(
         &self,
         busy: &[AggregateHash],
@@ -119,65 +94,32 @@ impl Transaction<'_> {
         rows: usize,
         bytes: usize,
     ) -> Result<TaskOutput, Error> {
-        let (chosen, more) = self.choose(busy, busy_rows, rows, bytes).await?;
-        let (commit_lsns, indexes) = position::of_all(&chosen);
-        let parameters: [Parameter<'_>; 2] =
-            [(&commit_lsns, Type::PG_LSN_ARRAY), (&indexes, Type::INT8_ARRAY)];
-        Ok(TaskOutput::Page {
-            rows: self.query(&rows_statement(self.schema, ""), &parameters, released).await?,
-            more,
-        })
-    }
-
-    /// Returns the positions for the batch, and whether more rows remain.
-    async fn choose(
-        &self,
-        busy: &[AggregateHash],
-        busy_rows: &[Position],
-        rows: usize,
-        bytes: usize,
-    ) -> Result<(Vec<Position>, bool), Error> {
         let busy: Vec<&[u8]> = busy.iter().map(|AggregateHash(bytes)| bytes.as_slice()).collect();
-        let busy_rows: HashSet<Position> = busy_rows.iter().copied().collect();
-        // In-flight rows are filtered on the client, so that the server can use a plain index scan. One extra
-        // row shows whether more remain.
-        let limit = rows.saturating_add(busy_rows.len()).saturating_add(1);
-        let limit = i64::try_from(limit).unwrap_or(i64::MAX);
-        let parameters: [Parameter<'_>; 2] = [(&busy, Type::BYTEA_ARRAY), (&limit, Type::INT8)];
-        let decode = |row: &Row| Ok((row_position(row)?, usize::try_from(row.try_get::<_, i64>("size")?)?));
-        let statement = format!(
-            "select commit_lsn, index, coalesce(octet_length(body), 0)::bigint + coalesce(octet_length({}::text), 0) as size
-             from postrider.quarantine
+        let (lsns, indexes) = position::of_all(busy_rows);
+        let parameters: [Parameter<'_>; 3] =
+            [(&busy, Type::BYTEA_ARRAY), (&lsns, Type::PG_LSN_ARRAY), (&indexes, Type::INT8_ARRAY)];
+        // One extra row shows whether more remain.
+        let candidates = format!(
+            "select commit_lsn, index, {SIZE} as size from postrider.quarantine
              where slot = $1 and state = {Released}
                and (scope <> 'key' or aggregate_key is null or aggregate_key <> all ($2))
-             order by commit_lsn, index limit $3",
-            self.schema.or_null(SchemaLevel::ROUTES, "further")
+               and (commit_lsn, index) not in (select * from unnest($3, $4))
+             order by commit_lsn, index limit {rows} + 1"
         );
-        let candidates = self.query(&statement, &parameters, decode).await?;
-        let (mut chosen, mut chosen_bytes) = (Vec::new(), 0);
-        for (position, size) in candidates.into_iter().filter(|(position, _)| !busy_rows.contains(position)) {
-            if chosen.len() == rows || (!chosen.is_empty() && chosen_bytes + size > bytes) {
-                return Ok((chosen, true));
-            }
-            chosen.push(position);
-            chosen_bytes += size;
-        }
-        Ok((chosen, false))
+        let (mut picked, has_more) = self.pick(&candidates, &parameters, bytes, row_position).await?;
+        let more = has_more || picked.len() > rows;
+        picked.truncate(rows);
+        Ok(TaskOutput::Page { rows: self.fetch(&picked, stored_row).await?, more })
     }
 
     /// Marks confirmed rows as delivered.
     pub(super) async fn record_delivered(&self, positions: &[Position]) -> Result<TaskOutput, Error> {
-        let rows =
-            self.for_each(DELIVERED, positions, &[(&self.owner.follows_decisions, Type::BOOL)]).await?;
+        let rows = self.for_each(DELIVERED, positions, &[]).await?;
         Ok(TaskOutput::Changed { rows, aggregates: self.unblocked_aggregates(&[], positions).await? })
     }
 
     /// Parks a row whose retry failed, together with the rest of its aggregate.
-    pub(super) async fn park_again(
-        &self,
-        row: &FailedRetry,
-        cause: Option<RowCause>,
-    ) -> Result<TaskOutput, Error> {
+    pub(super) async fn park_again(&self, row: &FailedRetry) -> Result<TaskOutput, Error> {
         let (commit_lsn, index) = position::of(row.position);
         let (attempts, detail) = (i64::from(row.attempts), self.storable(&row.detail));
         let parameters: [Parameter<'_>; 6] = [
@@ -186,12 +128,11 @@ impl Transaction<'_> {
             (&row.reason.as_str(), Type::TEXT),
             (&detail, Type::TEXT),
             (&attempts, Type::INT8),
-            (&cause.map(RowCause::as_str), Type::TEXT),
+            (&row.cause.as_str(), Type::TEXT),
         ];
-        let set_cause = if self.schema >= SchemaLevel::SCHEDULING { "cause = $7," } else { "" };
         let statement = format!(
             "update postrider.quarantine
-             set state = {Parked}, reason = $4, detail = $5, {set_cause} changed_at = now(),
+             set state = {Parked}, reason = $4, detail = $5, cause = $7, changed_at = now(),
                attempts = least(attempts::bigint + $6, 2147483647)::integer
              where slot = $1 and commit_lsn = $2 and index = $3 and state = {Released}
              returning case when scope = 'key' then aggregate_key end as key"
@@ -211,7 +152,7 @@ impl Transaction<'_> {
     pub(super) async fn auto_retry(&self) -> Result<TaskOutput, Error> {
         let (mut keys, mut independent) = (Vec::new(), Vec::new());
         let decode = |row: &Row| Ok((row.try_get::<_, Option<Vec<u8>>>("key")?, row_position(row)?));
-        for (key, position) in self.query(&units_to_release(self.schema), &[], decode).await? {
+        for (key, position) in self.query(&units_to_release(), &[], decode).await? {
             match key {
                 Some(key) => keys.push(key),
                 None => independent.push(position),
@@ -221,67 +162,4 @@ impl Transaction<'_> {
             + self.for_each(RELEASE_ROW, &independent, &[]).await?;
         Ok(TaskOutput::Changed { rows, aggregates: self.keys(RELEASED, &[]).await? })
     }
-}
-
-/// Decodes a result row of [`rows_statement`].
-pub(super) fn released(row: &Row) -> Result<RowToRetry, RowError> {
-    let scope = match row.try_get("scope")? {
-        "key" => Scope::Key,
-        "event" => Scope::Event,
-        other => return Err(format!("invalid scope {other:?}").into()),
-    };
-    let aggregate = match row.try_get::<_, Option<&[u8]>>("aggregate_key")? {
-        Some(bytes) => Some(AggregateHash(bytes.try_into()?)),
-        None => None,
-    };
-    let (draft, fault) = match stored_message(row)? {
-        Ok(draft) => (draft, None),
-        Err(fault) => (StoredMessage::default(), Some(fault)),
-    };
-    Ok(RowToRetry {
-        position: row_position(row)?,
-        scope,
-        aggregate,
-        committed_us: store::unix_us(row.try_get::<_, SystemTime>("committed_at")?),
-        draft,
-        fault,
-    })
-}
-
-/// Decodes the message. The inner error describes an operator's invalid edit.
-fn stored_message(row: &Row) -> Result<Result<StoredMessage, String>, RowError> {
-    let Ok(timestamp_s) = row.try_get::<_, Option<i64>>("timestamp_s")?.map(u64::try_from).transpose() else {
-        return Ok(Err("timestamp_s is negative".to_owned()));
-    };
-    let (headers, mut texts) = match headers::read(row.try_get("headers")?) {
-        Ok(headers) => headers,
-        Err(fault) => return Ok(Err(fault)),
-    };
-    // Use a preserved original only if the operator has not edited its column.
-    texts.retain(|column, text| {
-        row.try_get::<_, Option<&str>>(&**column)
-            .is_ok_and(|stored| stored == Some(&*TextEncoding::Ascii.text(text)))
-    });
-    let text = |column: &str| match texts.get(column) {
-        Some(text) => Ok(Some(&**text)),
-        None => row.try_get::<_, Option<&str>>(column),
-    };
-    let further = match text("further")?.map_or_else(|| Ok(Vec::new()), more_messages::read) {
-        Ok(further) => further,
-        Err(fault) => return Ok(Err(fault)),
-    };
-    Ok(Ok(StoredMessage {
-        exchange: text("exchange")?.map(Arc::from),
-        routing_key: text("routing_key")?.map(Box::from),
-        message_id: text("message_id")?.map(Box::from),
-        event_type: text("event_type")?.map(Box::from),
-        correlation_id: text("correlation_id")?.map(Box::from),
-        content_type: text("content_type")?.map(Arc::from),
-        timestamp_s,
-        headers,
-        bad_headers: Vec::new(),
-        body: row.try_get::<_, Option<&[u8]>>("body")?.map(Bytes::copy_from_slice),
-        row: text("outbox_row")?.map(Box::from),
-        further,
-    }))
 }

@@ -3,22 +3,24 @@
 use std::borrow::Cow;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use bytes::Bytes;
-use futures_util::future::try_join_all;
-use postrider_relay::Position;
-use postrider_relay::quarantine::task::{RowCause, RowCounts, RowToStore, TaskOutput};
-use postrider_relay::quarantine::{AggregateHash, NewRow};
+use postrider_relay::quarantine::task::{RowCounts, TaskOutput};
+use postrider_relay::quarantine::{AggregateHash, NewRow, RowCause};
 use tokio_postgres::types::{Timestamp, Type};
 
 use super::text_encoding::TextEncoding;
-use super::waiting::{COUNTS, INDEX_SCANS_ONLY, SIZE, counts};
-use super::{PIPELINED, Transaction, headers, more_messages};
+use super::waiting::{COUNTS, INDEX_SCANS_ONLY, counts};
+use super::{Transaction, headers, more_messages};
 use crate::error::Error;
-use crate::preflight::schema_level::SchemaLevel;
 use crate::sql::position;
 use crate::sql::state::HAS_REPLAY_HEADER;
 use crate::sql::state::RowState::{self, Parked, Released, Scheduled, Waiting};
 use crate::sql::text::{Sql, sql};
+
+/// The size with which a row counts, in a read and against `limits.spill_bytes`. The constant stands for its other
+/// columns and its index entries.
+pub(super) const SIZE: &str = "
+(400::bigint + coalesce(octet_length(body), 0) + octet_length(headers::text)
+ + coalesce(octet_length(further::text), 0) + coalesce(octet_length(outbox_row::text), 0))";
 
 /// The maximum number of rows per statement.
 const ROWS: usize = 1000;
@@ -30,20 +32,16 @@ const BYTES: usize = 1 << 20;
 /// may need most of that.
 const ROW_MAX: usize = 128 << 20;
 
-const OLD_SCHEMA: &str =
-    "the event is due later; run postrider init, so that the relay sends such events itself";
-
-/// Without the columns for it, a scheduled event is parked. Nothing is spilled then.
-fn state(row: &RowToStore, schema: SchemaLevel) -> RowState {
-    match row.is_waiting() && schema >= SchemaLevel::SCHEDULING {
-        true if row.cause == Some(RowCause::DueTime) => Scheduled,
+fn state(row: &NewRow) -> RowState {
+    match row.cause.is_waiting() {
+        true if row.cause == RowCause::DueTime => Scheduled,
         true => Waiting,
         false if row.released => Released,
         false => Parked,
     }
 }
 
-fn due_at(row: &RowToStore) -> Option<Timestamp<SystemTime>> {
+fn due_at(row: &NewRow) -> Option<Timestamp<SystemTime>> {
     row.due_us
         .map(|us| if us == i64::MAX { Timestamp::PosInfinity } else { Timestamp::Value(time(us.max(0))) })
 }
@@ -61,39 +59,28 @@ and exists (select from (select * from postrider.quarantine where outbox_id = t.
 
 /// Existing rows are left unchanged. The body is the last parameter, so that growing the send buffer does not
 /// copy it again.
-fn insert_statement(schema: SchemaLevel) -> String {
+fn insert_statement() -> String {
     const COLUMNS: &str = "commit_lsn, index, state, scope, reason, detail, attempts, aggregate_key, aggregate_type,
         aggregate_id, exchange, routing_key, message_id, event_type, correlation_id, content_type, timestamp_s";
-    let optional = match schema {
-        _ if schema >= SchemaLevel::RECEIPTS => "outbox_id, cause, due_at, replay_id, row_key,",
-        _ if schema >= SchemaLevel::SCHEDULING => "outbox_id, cause, due_at, replay_id,",
-        _ if schema >= SchemaLevel::OUTBOX_IDS => "outbox_id,",
-        _ => "",
-    };
-    let is_copied = if schema >= SchemaLevel::SCHEDULING { &*IS_COPIED } else { "false" };
     // In a FROM clause, each array would be copied into a tuple store first.
-    let arrays = (2..=25).map(|number| format!("unnest(${number})")).collect::<Vec<_>>().join(", ");
+    let arrays = (2..=26).map(|number| format!("unnest(${number})")).collect::<Vec<_>>().join(", ");
     format!(
         "with new as (
-           insert into postrider.quarantine (slot, {COLUMNS}, headers, outbox_row, committed_at, {optional} body)
-           select $1, {COLUMNS}, headers::json, outbox_row::json, committed_at, {optional} body
-           from (select {arrays}, unnest($26)::jsonb, unnest($27))
-             as t ({COLUMNS}, headers, outbox_row, committed_at, outbox_id, cause, due_at, replay_id, row_key, body)
-           where not ({is_copied})
+           insert into postrider.quarantine (slot, {COLUMNS}, headers, outbox_row, further, committed_at,
+             outbox_id, cause, due_at, replay_id, row_key, body)
+           select $1, {COLUMNS}, headers::json, outbox_row::json, further::json, committed_at,
+             outbox_id, cause, due_at, replay_id, row_key, body
+           from (select {arrays}, unnest($27)::jsonb, unnest($28))
+             as t ({COLUMNS}, headers, outbox_row, further, committed_at, outbox_id, cause, due_at, replay_id, row_key, body)
+           where not ({IS_COPIED})
            on conflict do nothing returning state, {SIZE} as size)
          select {COUNTS} from new"
     )
 }
 
-/// Sets `further` to $4 in the row at ($2, $3). This is a separate statement because tables created by an
-/// earlier release lack the column.
-const FURTHER: &str = "
-update postrider.quarantine set further = $4::text::json
-where slot = $1 and commit_lsn = $2 and index = $3 and further is null";
-
 impl Transaction<'_> {
     /// Runs [`postrider_relay::quarantine::task::Task::Store`].
-    pub(super) async fn store(&self, all: &[RowToStore]) -> Result<TaskOutput, Error> {
+    pub(super) async fn store(&self, all: &[NewRow]) -> Result<TaskOutput, Error> {
         let unseen = self.erasures_after(self.seen_decision).await?;
         let erased: Vec<_> = all.iter().filter(|row| row.is_omitted(&unseen)).collect();
         // The state machine logs the events that it knows to be erased.
@@ -105,7 +92,7 @@ impl Transaction<'_> {
             rows.to_mut().retain(|row| !row.is_omitted(&unseen));
         }
         self.count(self.insert_all(&rows).await?);
-        if all.iter().any(RowToStore::is_waiting) {
+        if all.iter().any(|row| row.cause.is_waiting()) {
             return self.cancel_stored(&rows).await;
         }
         let released = self.follow_heads(&rows).await?;
@@ -116,11 +103,11 @@ impl Transaction<'_> {
     }
 
     /// Marks those of the new scheduled rows that are already cancelled, and reads the database's time.
-    async fn cancel_stored(&self, rows: &[RowToStore]) -> Result<TaskOutput, Error> {
+    async fn cancel_stored(&self, rows: &[NewRow]) -> Result<TaskOutput, Error> {
         let scheduled = rows.iter().filter(|row| row.due_us.is_some());
         // The database may reject an id for its encoding. Such a row is still checked when it is due.
-        let ids: Vec<_> = scheduled.map(|row| row.draft.outbox_id().filter(|id| id.is_ascii())).collect();
-        if !ids.is_empty() && self.schema >= SchemaLevel::SCHEDULING {
+        let ids: Vec<_> = scheduled.map(|row| row.message.outbox_id().filter(|id| id.is_ascii())).collect();
+        if !ids.is_empty() {
             self.batch(INDEX_SCANS_ONLY).await?;
             self.cancel_among(&ids).await?;
         }
@@ -131,7 +118,7 @@ impl Transaction<'_> {
     }
 
     /// Inserts the rows and counts those that were new.
-    async fn insert_all(&self, rows: &[RowToStore]) -> Result<RowCounts, Error> {
+    async fn insert_all(&self, rows: &[NewRow]) -> Result<RowCounts, Error> {
         if self.is_unlogged {
             let why = "a crash would empty it because it is unlogged; run: alter table postrider.quarantine set logged";
             return Err(Error::outage(self.what, why));
@@ -155,7 +142,7 @@ impl Transaction<'_> {
     }
 
     /// Inserts one row with the first fallback encoding that the database accepts.
-    async fn store_one(&self, row: &RowToStore) -> Result<RowCounts, Error> {
+    async fn store_one(&self, row: &NewRow) -> Result<RowCounts, Error> {
         match self.insert(std::slice::from_ref(row), TextEncoding::Escaped).await {
             Err(error) if error.is_about_a_value() => {
                 self.batch("rollback to savepoint row").await?;
@@ -165,21 +152,13 @@ impl Transaction<'_> {
         }
     }
 
-    /// Stores the messages for a row's extra routes.
-    async fn store_extra_messages(&self, position: Position, further: &str) -> Result<(), Error> {
-        let (commit_lsn, index) = position::of(position);
-        let parameters: [super::Parameter<'_>; 3] =
-            [(&commit_lsn, Type::PG_LSN), (&index, Type::INT8), (&further, Type::TEXT)];
-        self.execute(FURTHER, &parameters).await.map(drop)
-    }
-
-    async fn insert(&self, rows: &[RowToStore], encoding: TextEncoding) -> Result<RowCounts, Error> {
-        fn column<'a, T>(rows: &'a [RowToStore], value: impl FnMut(&'a RowToStore) -> T) -> Vec<T> {
+    async fn insert(&self, rows: &[NewRow], encoding: TextEncoding) -> Result<RowCounts, Error> {
+        fn column<'a, T>(rows: &'a [NewRow], value: impl FnMut(&'a NewRow) -> T) -> Vec<T> {
             rows.iter().map(value).collect()
         }
         let (commit_lsn, index) = position::of_all(&column(rows, |row| row.position));
-        let state = column(rows, |row| state(row, self.schema).as_str());
-        let kept_row = |row: &'_ NewRow| row.draft.row.as_ref().is_none_or(|json| json.len() <= ROW_MAX);
+        let state = column(rows, |row| state(row).as_str());
+        let kept_row = |row: &'_ NewRow| row.message.row.as_ref().is_none_or(|json| json.len() <= ROW_MAX);
         let detail = column(rows, |row| {
             let size_note = if kept_row(row) { "" } else { "; the outbox row is too large to store" };
             let encoding_note = if encoding.lost(row).is_empty() {
@@ -189,22 +168,22 @@ impl Transaction<'_> {
             };
             // The detail is informational, so it must not force the other columns into a lossy encoding.
             let detail_encoding = if encoding == TextEncoding::Utf8 { encoding } else { TextEncoding::Ascii };
-            let is_refused =
-                row.due_us.is_some() && self.schema < SchemaLevel::SCHEDULING && row.detail.is_empty();
-            let detail = if is_refused { OLD_SCHEMA } else { &row.detail };
-            detail_encoding.text(&without_nul(&[detail, size_note, encoding_note].concat())).into_owned()
+            detail_encoding
+                .text(&without_nul(&[&*row.detail, size_note, encoding_note].concat()))
+                .into_owned()
         });
         let aggregate_key = column(rows, |row| Some(AggregateHash::of(row.aggregate.as_ref()?).0.to_vec()));
         let texts = |field: fn(&NewRow) -> Option<&str>| column(rows, |row| Some(encoding.text(field(row)?)));
         // PostgreSQL timestamps never come close to this limit.
         let timestamp_s =
-            column(rows, |row| row.draft.timestamp_s.map(|s| i64::try_from(s).unwrap_or(i64::MAX)));
+            column(rows, |row| row.message.timestamp_s.map(|s| i64::try_from(s).unwrap_or(i64::MAX)));
         let headers = column(rows, |row| {
-            encoding.json(headers::write(&row.draft.headers, &row.draft.bad_headers, &encoding.lost(row)))
+            encoding.json(headers::write(&row.message.headers, &row.message.bad_headers, &encoding.lost(row)))
         });
         let outbox_row = column(rows, |row| {
-            row.draft.row.as_deref().filter(|_| kept_row(row)).map(|json| encoding.json(json))
+            row.message.row.as_deref().filter(|_| kept_row(row)).map(|json| encoding.json(json))
         });
+        let further = column(rows, |row| Some(encoding.json(more_messages::write(&row.message.further)?)));
         // A key that the database's encoding may reject must not keep the event from being stored. Its receipt is then
         // empty, which the relay reports.
         let row_key = column(rows, |row| {
@@ -212,7 +191,7 @@ impl Transaction<'_> {
                 .as_deref()
                 .map(|key| if encoding != TextEncoding::Ascii || key.is_ascii() { key } else { "{}" })
         });
-        let parameters: [super::Parameter<'_>; 26] = [
+        let parameters: [super::Parameter<'_>; 27] = [
             (&commit_lsn, Type::PG_LSN_ARRAY),
             (&index, Type::INT8_ARRAY),
             (&state, Type::TEXT_ARRAY),
@@ -223,46 +202,34 @@ impl Transaction<'_> {
             (&aggregate_key, Type::BYTEA_ARRAY),
             (&texts(|row| Some(row.aggregate.as_ref()?.parts().0)), Type::TEXT_ARRAY),
             (&texts(|row| Some(row.aggregate.as_ref()?.parts().1)), Type::TEXT_ARRAY),
-            (&texts(|row| row.draft.exchange.as_deref()), Type::TEXT_ARRAY),
-            (&texts(|row| row.draft.routing_key.as_deref()), Type::TEXT_ARRAY),
-            (&texts(|row| row.draft.message_id.as_deref()), Type::TEXT_ARRAY),
-            (&texts(|row| row.draft.event_type.as_deref()), Type::TEXT_ARRAY),
-            (&texts(|row| row.draft.correlation_id.as_deref()), Type::TEXT_ARRAY),
-            (&texts(|row| row.draft.content_type.as_deref()), Type::TEXT_ARRAY),
+            (&texts(|row| row.message.exchange.as_deref()), Type::TEXT_ARRAY),
+            (&texts(|row| row.message.routing_key.as_deref()), Type::TEXT_ARRAY),
+            (&texts(|row| row.message.message_id.as_deref()), Type::TEXT_ARRAY),
+            (&texts(|row| row.message.event_type.as_deref()), Type::TEXT_ARRAY),
+            (&texts(|row| row.message.correlation_id.as_deref()), Type::TEXT_ARRAY),
+            (&texts(|row| row.message.content_type.as_deref()), Type::TEXT_ARRAY),
             (&timestamp_s, Type::INT8_ARRAY),
             (&headers, Type::TEXT_ARRAY),
             (&outbox_row, Type::TEXT_ARRAY),
+            (&further, Type::TEXT_ARRAY),
             (&column(rows, |row| time(row.committed_us)), Type::TIMESTAMPTZ_ARRAY),
-            (&texts(|row| row.draft.outbox_id()), Type::TEXT_ARRAY),
-            (&column(rows, |row| row.cause.map(RowCause::as_str)), Type::TEXT_ARRAY),
+            (&texts(|row| row.message.outbox_id()), Type::TEXT_ARRAY),
+            (&column(rows, |row| row.cause.as_str()), Type::TEXT_ARRAY),
             (&column(rows, due_at), Type::TIMESTAMPTZ_ARRAY),
             (&column(rows, |row| row.replay), Type::INT8_ARRAY),
             (&row_key, Type::TEXT_ARRAY),
-            (&column(rows, |row| row.draft.body.as_deref()), Type::BYTEA_ARRAY),
+            (&column(rows, |row| row.message.body.as_deref()), Type::BYTEA_ARRAY),
         ];
-        let new =
-            self.query(&insert_statement(self.schema), &parameters, counts).await?.pop().unwrap_or_default();
-        let further =
-            |row: &RowToStore| Some((row.position, encoding.json(more_messages::write(&row.draft.further)?)));
-        let further: Vec<_> = rows.iter().filter_map(further).collect();
-        for batch in further.chunks(PIPELINED) {
-            let updates =
-                batch.iter().map(|(position, further)| self.store_extra_messages(*position, further));
-            try_join_all(updates).await?;
-        }
-        Ok(new)
+        Ok(self.query(&insert_statement(), &parameters, counts).await?.pop().unwrap_or_default())
     }
 }
 
 /// How many of the rows go into one statement; at least one.
-fn batch_len(rows: &[RowToStore]) -> usize {
+fn batch_len(rows: &[NewRow]) -> usize {
     let mut bytes = 0;
     let mut count = 0;
     for row in rows.iter().take(ROWS) {
-        let messages = std::iter::once(&row.draft).chain(&row.draft.further);
-        let outbox_row = row.draft.row.as_ref().map_or(0, |json| json.len());
-        let size =
-            messages.filter_map(|draft| draft.body.as_ref()).map(Bytes::len).sum::<usize>() + outbox_row;
+        let size = row.message.memory_bytes();
         if count > 0 && bytes + size > BYTES {
             break;
         }
@@ -323,17 +290,21 @@ mod tests {
             attempts: 0,
             aggregate: None,
             committed_us: 0,
-            draft: StoredMessage { body: Some(vec![0; bytes].into()), ..StoredMessage::default() },
+            message: StoredMessage { body: Some(vec![0; bytes].into()), ..StoredMessage::default() },
+            cause: RowCause::Route,
+            due_us: None,
+            replay: None,
+            is_erased: false,
+            row_key: None,
         };
         let check = |sizes: &[usize], expected: usize| {
-            let stored = |&bytes| RowToStore::from(row(bytes));
-            let rows: Vec<_> = sizes.iter().map(stored).collect();
+            let rows: Vec<_> = sizes.iter().copied().map(row).collect();
             assert_eq!(batch_len(&rows), expected, "{sizes:?}");
         };
         check(&[0], 1);
         check(&[3 * BYTES, 1], 1);
         check(&[1, 3 * BYTES, 1], 1);
-        check(&[BYTES / 2, BYTES / 2, 1], 2);
+        check(&[BYTES / 3, BYTES / 3, BYTES / 2], 2);
         check(&[1; ROWS + 1], ROWS);
     }
 }

@@ -50,14 +50,14 @@ impl TextEncoding {
     /// The message properties that this encoding would alter, by column name. Their exact values are
     /// preserved in the JSON column `headers`.
     pub(super) fn lost(self, row: &NewRow) -> BTreeMap<&'static str, &str> {
-        let draft = &row.draft;
+        let message = &row.message;
         let texts = [
-            ("exchange", draft.exchange.as_deref()),
-            ("routing_key", draft.routing_key.as_deref()),
-            ("message_id", draft.message_id.as_deref()),
-            ("event_type", draft.event_type.as_deref()),
-            ("correlation_id", draft.correlation_id.as_deref()),
-            ("content_type", draft.content_type.as_deref()),
+            ("exchange", message.exchange.as_deref()),
+            ("routing_key", message.routing_key.as_deref()),
+            ("message_id", message.message_id.as_deref()),
+            ("event_type", message.event_type.as_deref()),
+            ("correlation_id", message.correlation_id.as_deref()),
+            ("content_type", message.content_type.as_deref()),
         ];
         let texts = texts.into_iter().filter_map(|(column, text)| Some((column, text?)));
         texts.filter(|(_, text)| matches!(self.text(text), Cow::Owned(_))).collect()

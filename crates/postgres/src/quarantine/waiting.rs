@@ -17,17 +17,13 @@ use crate::sql::state::RowState::{Scheduled, Waiting};
 use crate::sql::state::UNDELIVERED;
 use crate::sql::text::{Sql, sql};
 
-pub(crate) use cancel::{CANCELLED, EVENT_OR_REPLAY_CANCELLED};
-pub(crate) use due_times::looks_like_due_time;
+pub use cancel::{CANCELLED, EVENT_OR_REPLAY_CANCELLED};
+pub use due_times::looks_like_due_time;
 
 /// Makes the planner follow an index in its order, which costs the same however many rows are waiting. The penalty
 /// for an unavoidable sort would otherwise start the JIT compiler.
 pub(super) const INDEX_SCANS_ONLY: &str = "
 set local enable_seqscan = off; set local enable_bitmapscan = off; set local enable_sort = off; set local jit = off;";
-
-/// The size with which a row counts against `limits.spill_bytes`. The constant stands for its other columns and its
-/// index entries.
-pub(super) const SIZE: &str = "(coalesce(octet_length(body), 0)::bigint + octet_length(headers::text) + 400)";
 
 /// Aggregates rows with the columns `state` and `size` for [`counts`].
 pub(super) static COUNTS: Sql = sql! {"

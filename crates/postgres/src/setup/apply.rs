@@ -1,8 +1,11 @@
 //! Runs the steps of a plan in one transaction, and explains which role is needed if a privilege is missing.
 
+use std::sync::OnceLock;
 use std::time::Duration;
 
-use super::plan::{self, Component, Needs, Planned};
+use super::component::Component;
+use super::locks::{LOCK, installing};
+use super::plan::{self, Needs, Planned};
 use crate::connect::admin::Admin;
 use crate::connect::sqlstate::{Operation, POLLING_HINT};
 use crate::error::{Error, FatalProblem, Reason, is_row_security_error};
@@ -15,18 +18,6 @@ use crate::sql::target::{RelayTarget, TableName};
 
 /// Long enough to index a large table. Lock waits end much earlier, at `lock_timeout`.
 const STEP_TIMEOUT: Duration = Duration::from_secs(600);
-
-/// Serializes concurrent runs, because `if not exists` does not see another transaction's objects. The files in `sql/`
-/// take the same lock.
-pub(super) const LOCK: &str = "select pg_advisory_xact_lock(hashtextextended('postrider init', 0))";
-
-/// The `lock_timeout` of each attempt, as in the files in `sql/`. The application's statements queue behind a lock request,
-/// so a wait ends before the default `deadlock_timeout` can cancel one of them. The last is long enough for autovacuum
-/// to yield.
-const LOCK_TIMEOUTS: [&str; 5] = ["700ms", "700ms", "700ms", "700ms", "1500ms"];
-const LOCK_PAUSE: Duration = Duration::from_millis(300);
-const BLOCKED: &str =
-    "get a lock, which an open or a prepared transaction holds (see pg_stat_activity and pg_prepared_xacts)";
 
 /// Lists the owners of the schema `postrider` and its objects.
 const OWNERS_OF_SCHEMA: &str = "
@@ -74,36 +65,21 @@ pub(super) async fn apply(admin: &Admin, plan: &[Planned], command: &str) -> Res
     if plan.iter().all(|step| step.present) {
         return Ok(());
     }
-    let [earlier @ .., last] = LOCK_TIMEOUTS;
-    for lock_timeout in earlier {
-        match try_apply(admin, plan, command, lock_timeout).await {
-            Err(error) if error.is_conflict() => tokio::time::sleep(LOCK_PAUSE).await,
-            result => return result,
+    let failed_step = &OnceLock::new();
+    let work = || async move {
+        for step in plan.iter().filter(|step| !step.present) {
+            run_step(admin, step).await.inspect_err(|error| {
+                if !error.is_conflict() {
+                    failed_step.get_or_init(|| step);
+                }
+            })?;
         }
+        Ok(())
+    };
+    match (installing(admin, work).await, failed_step.get()) {
+        (Err(error), Some(step)) => Err(with_owner_hint(admin, error, step, command).await),
+        (result, _) => result,
     }
-    match try_apply(admin, plan, command, last).await {
-        Err(error) if error.is_conflict() => Err(Error::Outage(format!("{BLOCKED}: {error}"))),
-        result => result,
-    }
-}
-
-async fn try_apply(admin: &Admin, plan: &[Planned], command: &str, lock_timeout: &str) -> Result<(), Error> {
-    let what = "start the installation";
-    admin.begin(what).await?;
-    // Waiting for another installation delays nobody, so that has the session's longer timeout.
-    let prepare = format!("{LOCK}; set local lock_timeout = '{lock_timeout}'");
-    if let Err(error) = admin.batch(what, Operation::Create, &prepare).await {
-        let _ = admin.end("roll back", "rollback").await;
-        return Err(error);
-    }
-    for step in plan.iter().filter(|step| !step.present) {
-        if let Err(error) = run_step(admin, step).await {
-            // If the rollback fails, the connection is gone and the server rolls back.
-            let _ = admin.end("roll back", "rollback").await;
-            return Err(with_owner_hint(admin, error, step, command).await);
-        }
-    }
-    admin.end("commit the installation", "commit").await
 }
 
 /// Runs one step in the open transaction.
@@ -130,7 +106,9 @@ async fn suggest_owner(
     planned: &Planned,
     command: &str,
 ) -> Result<FatalProblem, Error> {
-    if let Some(owner) = owner_without_create(admin, planned).await? {
+    if let Needs::NewOwner(owner) = &planned.needs
+        && lacks_create(admin, owner).await?
+    {
         problem.why = format!(
             "new objects go to {owner}, which owns the existing functions but lacks CREATE on the schema postrider; \
              run the grant as the schema's owner"
@@ -141,7 +119,9 @@ async fn suggest_owner(
     let (objects, owners) = match &planned.needs {
         Needs::Database | Needs::Replication => return Ok(problem),
         Needs::Role(statement) => return explain_refused_role(admin, problem, statement).await,
-        Needs::Schema => ("the schema postrider and its objects".to_owned(), OWNERS_OF_SCHEMA.to_owned()),
+        Needs::Schema | Needs::NewOwner(_) => {
+            ("the schema postrider and its objects".to_owned(), OWNERS_OF_SCHEMA.to_owned())
+        }
         Needs::Tables(tables) => {
             let may = "select where has_database_privilege(current_database(), 'create')";
             if !admin.exists("look up privileges", Operation::Create, may, &[]).await? {
@@ -165,15 +145,12 @@ async fn suggest_owner(
     Ok(problem)
 }
 
-/// Returns the quoted name of the role to which a step gives its object, if the user is a member of that role and it
-/// lacks `CREATE` on the schema. Only a superuser can give an object to such a role.
-async fn owner_without_create<'a>(admin: &Admin, planned: &'a Planned) -> Result<Option<&'a str>, Error> {
-    let transfer = planned.sql.lines().find_map(|line| line.strip_prefix("alter ")?.split_once(" owner to "));
-    let Some((_, owner)) = transfer else { return Ok(None) };
-    let owner = owner.trim_end_matches(';');
-    let lacks_create = "select from pg_roles where quote_ident(rolname) = $1
+/// Whether the user is a member of the role with this quoted name, and that role lacks `CREATE` on the schema. Only a
+/// superuser can give an object to such a role.
+async fn lacks_create(admin: &Admin, role: &str) -> Result<bool, Error> {
+    let find = "select from pg_roles where quote_ident(rolname) = $1
         and pg_has_role(oid, 'usage') and not has_schema_privilege(oid, 'postrider', 'create')";
-    Ok(admin.exists("look up privileges", Operation::Create, lacks_create, &[owner]).await?.then_some(owner))
+    admin.exists("look up privileges", Operation::Create, find, &[role]).await
 }
 
 /// A query that lists the owners of these tables.

@@ -4,15 +4,16 @@
 //! The publication is created before the slot, because a slot cannot decode WAL older than its publication.
 
 use super::apply::{INIT_ROLES, apply, install, install_schema};
-use super::plan::{self, Component, Needs, Planned};
+use super::component::Component;
+use super::plan::{self, Needs, Planned};
 use super::polling::{install_polling_schema, install_triggers, polling_plan};
 use super::slot::{ensure_slot, record_of, recorded_slots};
 use super::switch::switch_to_polling;
 use crate::connect::admin::Admin;
 use crate::connect::sqlstate::Operation;
 use crate::error::{Error, FatalProblem, Reason};
-use crate::preflight::checks::INIT;
 use crate::preflight::relay_row;
+use crate::preflight::schema_version::INIT;
 use crate::preflight::source_kind::Source;
 use crate::source::backfill::Backfill;
 use crate::source::wal::create_slot::SlotOptions;
@@ -49,7 +50,7 @@ pub async fn init_plan(
     if preflight::source(admin, target.slot()).await? == Source::Polling {
         return polling_plan(admin, target).await;
     }
-    let mut plan = plan::steps(admin, Component::Relay(target)).await?;
+    let mut plan = plan::steps(admin, Component::Relay(target, Source::Wal)).await?;
     plan.push(publication_step(admin, target).await?);
     let inspection = preflight::inspect(admin, target).await?;
     if inspection.slot.as_ref().is_some_and(|slot| !slot.is_ours(&inspection.database)) {
@@ -111,7 +112,7 @@ pub(super) async fn create_objects(
     target: &RelayTarget,
     on_progress: &mut (dyn FnMut(Progress) + Send),
 ) -> Result<(), Error> {
-    install_schema(admin, Component::Relay(target), target, INIT, on_progress).await?;
+    install_schema(admin, Component::Relay(target, Source::Wal), target, INIT, on_progress).await?;
     let publication = publication_step(admin, target).await?;
     apply(admin, std::slice::from_ref(&publication), "postrider init").await?;
     on_progress(publication.progress());
@@ -166,7 +167,6 @@ async fn publication_step(admin: &Admin, target: &RelayTarget) -> Result<Planned
 
 /// Tables or columns that `init` is about to create, and that another publication would send.
 #[derive(Debug)]
-#[non_exhaustive]
 pub struct PublishedTables {
     /// The publications, the consequence and what to do.
     pub problem: FatalProblem,
@@ -189,13 +189,13 @@ pub async fn published_tables(
     let in_schema = if admin.version() >= 15 { IN_SCHEMA } else { "" };
     let publications = names(&PUBLICATIONS.replace("{in schema}", in_schema), &[]).await?;
     let (component, files) = match relay {
-        Some((target, Source::Wal)) => (Component::Relay(target), "`postrider sql schema`"),
+        Some((target, Source::Wal)) => (Component::Relay(target, Source::Wal), "`postrider sql schema`"),
         Some((target, Source::Polling)) => {
-            (Component::Polling(target), "`postrider sql schema`, `coverage` and `polling`")
+            (Component::Relay(target, Source::Polling), "`postrider sql schema`, `coverage` and `polling`")
         }
         None => (Component::Inbox, "`postrider sql inbox` and `inbox_deferred`"),
     };
-    if publications.is_empty() || !plan::steps(admin, component).await?.iter().any(Planned::adds_columns) {
+    if publications.is_empty() || !plan::adds_columns(admin, component).await? {
         return Ok(None);
     }
     let mut slots = names(OTHER_SLOTS, &[relay.map_or("", |(target, _)| target.slot())]).await?;

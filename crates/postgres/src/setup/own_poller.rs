@@ -5,10 +5,11 @@
 
 mod pending_rows;
 
-use postrider_relay::internal::ShellCommand;
+use postrider_relay::ShellCommand;
 
 use self::pending_rows::{CHANGES_MAX, WHAT, decoded_changes, has_marked_row};
-use super::polling::{init_command, pausing_writers};
+use super::locks::pausing_writers;
+use super::polling::init_command;
 use super::slot::{UnsentEvents, slot_drop, slot_forget};
 use crate::connect::admin::Admin;
 use crate::connect::sqlstate::Operation;
@@ -29,7 +30,7 @@ pub struct Pending {
     /// Their number.
     pub events: u64,
     /// False if the count has stopped early.
-    pub is_exact: bool,
+    pub(crate) is_exact: bool,
 }
 
 /// Whether the relay is recorded, but has never read an event, has had no backfill, and has stored nothing.
@@ -108,7 +109,7 @@ pub async fn pending_events(
         return Ok(None);
     }
     let count = async {
-        count_pending(admin, target, inspection, &source::outboxes(admin, target, target.mapping()).await?)
+        count_pending(admin, target, inspection, &source::outboxes(admin, target, &target.mapping).await?)
             .await
     };
     within_limits(admin, count).await
@@ -135,7 +136,7 @@ pub async fn has_finished_rows(
     target: &RelayTarget,
     inspection: &Inspection,
 ) -> Result<bool, Error> {
-    let (Some(marking), Some(record)) = (target.marking(), &inspection.record) else { return Ok(false) };
+    let (Some(marking), Some(record)) = (&target.marking, &inspection.record) else { return Ok(false) };
     if is_active(inspection) || inspection.check(target).is_err() {
         return Ok(false);
     }
@@ -146,7 +147,7 @@ pub async fn has_finished_rows(
     let checkpoint = record.confirmed_xid.as_deref().and_then(|xid| xid.parse::<u64>().ok());
     let checkpoint = checkpoint.filter(|_| copies == 0 && !has_captured_copies && inspection.has_same_xids());
     let compare = async {
-        let outboxes = source::outboxes(admin, target, target.mapping()).await?;
+        let outboxes = source::outboxes(admin, target, &target.mapping).await?;
         let mut surplus = count_pending(admin, target, inspection, &outboxes).await?.events;
         for outbox in &outboxes {
             let is_unfinished = match marking {
@@ -195,7 +196,7 @@ async fn count_pending(
             "select count(*) as changes, count(*) filter (where is_pending
                and substr(data, 1, 5) in (select 'I'::bytea || oidsend(t) from unnest({tables}) t)) as events
              from ({}) c",
-            decoded_changes(admin, target)
+            decoded_changes(target)
         );
         (Operation::Replicate, decoded)
     };
@@ -240,7 +241,7 @@ pub async fn steps_to_start_over(
     }
     let mut steps = vec![format!("select postrider.stop_polling('{slot}', discard_pending => true)")];
     steps.extend((UnsentEvents::count(admin, slot).await? != UnsentEvents::default()).then_some(forget));
-    let backfill = Backfill { columns: target.mapping().clone(), delivered: None };
+    let backfill = Backfill { columns: target.mapping.clone(), delivered: None };
     steps.push(init_command(Some(&backfill)).to_owned());
     Ok(steps)
 }
@@ -251,7 +252,7 @@ pub async fn check_first_start(
     target: &RelayTarget,
     inspection: &Inspection,
 ) -> Result<(), Error> {
-    if target.marking().is_none() {
+    if target.marking.is_none() {
         return Ok(());
     }
     // Delivery does not need the privileges that these queries need, so their failure must not stop the relay.

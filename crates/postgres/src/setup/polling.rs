@@ -1,12 +1,11 @@
 //! Sets up and repairs the polling source.
 
-use std::time::Duration;
-
 use postrider_relay::Lsn;
-use tokio::time::sleep;
 
 use super::apply::{self, install_schema, run_step, with_owner_hint};
-use super::plan::{self, Component, Needs, Planned};
+use super::component::Component;
+use super::locks::{LOCK, pausing_writers};
+use super::plan::{self, Needs, Planned};
 use crate::connect::admin::Admin;
 use crate::connect::sqlstate::Operation;
 use crate::error::{Error, FatalProblem, Reason};
@@ -20,17 +19,9 @@ use crate::sql::quote::literal;
 use crate::sql::target::RelayTarget;
 use crate::{preflight, source};
 
-/// Writers queue behind a lock request. The timeout is also below the default `deadlock_timeout`, so that a deadlock
-/// normally cancels this transaction and not the application's. The idle timeout is shorter than usual, because
-/// the application's writes wait if this process freezes or dies.
-const LOCK_SETTINGS: &str =
-    "set local lock_timeout = '700ms'; set local idle_in_transaction_session_timeout = '10s'";
-const LOCK_ATTEMPTS: u32 = 5;
-const LOCK_PAUSE: Duration = Duration::from_millis(300);
-
 /// Lists the steps of `init` for polling without running them.
 pub async fn polling_plan(admin: &Admin, target: &RelayTarget) -> Result<Vec<Planned>, Error> {
-    let mut plan = plan::steps(admin, Component::Polling(target)).await?;
+    let mut plan = plan::steps(admin, Component::Relay(target, Source::Polling)).await?;
     let present = has_triggers(&preflight::inspect(admin, target).await?, target);
     plan.push(Planned { present, ..start_polling(target, Lsn(0)) });
     Ok(plan)
@@ -47,10 +38,18 @@ pub(super) async fn install_polling_schema(
     if preflight::source(admin, target.slot()).await? == Source::Polling
         && !has_poller_row(admin, target).await?
     {
-        apply::install(admin, Component::Polling(target), init_command(backfill), &mut |_| {}).await?;
+        apply::install(admin, Component::Relay(target, Source::Polling), init_command(backfill), &mut |_| {})
+            .await?;
         capture(admin, target, Some(&start_polling(target, Lsn(0))), None).await?;
     }
-    install_schema(admin, Component::Polling(target), target, init_command(backfill), on_progress).await
+    install_schema(
+        admin,
+        Component::Relay(target, Source::Polling),
+        target,
+        init_command(backfill),
+        on_progress,
+    )
+    .await
 }
 
 /// Creates or repairs the triggers of a relay that is new or already polls.
@@ -97,7 +96,7 @@ async fn capture(
     let work = || async move {
         if step.is_some_and(|step| !step.present) {
             // Another service may be setting up a relay of the same name at this moment.
-            admin.batch("lock the set-up", Operation::Create, apply::LOCK).await?;
+            admin.batch("lock the set-up", Operation::Create, LOCK).await?;
             RecordedRelays::read(admin, target).await?.compare(target, Intent::SetUp)?;
         }
         if backfill.is_some() {
@@ -151,32 +150,6 @@ async fn explain_refused_trigger(
 pub(super) async fn lock_relay_row(admin: &Admin, target: &RelayTarget) -> Result<(), Error> {
     let lock = include_str!("polling/lock_record.sql");
     admin.execute("lock the relay's record", Operation::Relay, lock, target.slot()).await.map(drop)
-}
-
-/// Runs `work` in a transaction that may lock outbox tables. It yields to the application and tries again.
-pub(super) async fn pausing_writers<F>(admin: &Admin, work: impl Fn() -> F) -> Result<(), Error>
-where
-    F: Future<Output = Result<(), Error>>,
-{
-    let what = "change the relay's source";
-    let mut attempt = 1;
-    loop {
-        admin.begin(what).await?;
-        admin.batch(what, Operation::Create, LOCK_SETTINGS).await?;
-        let Err(error) = Box::pin(work()).await else { return admin.end(what, "commit").await };
-        // If the rollback fails, the connection is gone and the server rolls back.
-        let _ = admin.end(what, "rollback").await;
-        if !error.is_conflict() {
-            return Err(error);
-        }
-        if attempt == LOCK_ATTEMPTS {
-            let why = "open transactions are using the outbox, or a manual or anti-wraparound vacuum is; nothing was \
-                changed; run the command again when they have ended";
-            return Err(FatalProblem::new(Reason::OpenTransactions, error.to_string(), why).into());
-        }
-        attempt += 1;
-        sleep(LOCK_PAUSE).await;
-    }
 }
 
 /// The step that creates the triggers. Positions will be higher than `above`.

@@ -90,18 +90,12 @@ pub async fn repair(
     if recovery.backfill.delivered.as_ref().is_some_and(|delivered| delivered.transaction().is_some()) {
         SlotGap::Recovering.record(admin, target.slot()).await?;
         if inspection.is_upgraded() {
-            let statement = if inspection.has_coverage {
-                include_str!("recover/record_upgrade.sql")
-            } else {
-                include_str!("compat/record_upgrade.sql")
-            };
+            let statement = include_str!("recover/record_upgrade.sql");
             let parameters = [target.slot(), &inspection.system_identifier];
             admin.execute_with("record the upgrade", Operation::Relay, statement, &parameters).await?;
         }
     }
-    if inspection.has_coverage {
-        preflight::coverage(admin, target, Mode::Record).await?;
-    }
+    preflight::coverage(admin, target, Mode::Record).await?;
     if recovery.slot == SlotRepair::Replace {
         return ensure_slot(admin, target, options, Some(&recovery.backfill), on_progress).await.map(drop);
     }
@@ -131,9 +125,7 @@ pub async fn dismiss_gaps(
     let mut inspection = preflight::inspect(admin, target).await?;
     // A gap whose cause is not fixed would only open again.
     inspection.check(target)?;
-    if inspection.has_coverage {
-        inspection.coverage = preflight::coverage(admin, target, Mode::Record).await?;
-    }
+    inspection.coverage = preflight::coverage(admin, target, Mode::Record).await?;
     // The gap of a table is not stored while the running relay passes over its rows.
     let is_stored = |gap: &Gap| gap.to.is_some();
     let gaps: Vec<Gap> =
@@ -141,15 +133,10 @@ pub async fn dismiss_gaps(
     if gaps.is_empty() {
         return Ok(gaps);
     }
-    let what = "dismiss the gaps";
-    if inspection.has_coverage {
-        // A gap that has grown in the meantime has another end, and is kept.
-        let dismissed = literal(&serde_json::to_string(&gaps).expect("a gap is plain data"));
-        let keep = format!("not {dismissed}::jsonb @> jsonb_build_array(g - 'copied')");
-        admin.batch(what, Operation::Relay, &update_gaps(target.slot(), "g", &keep)).await?;
-    } else {
-        admin.execute(what, Operation::Relay, include_str!("compat/dismiss_gap.sql"), target.slot()).await?;
-    }
+    // A gap that has grown in the meantime has another end, and is kept.
+    let dismissed = literal(&serde_json::to_string(&gaps).expect("a gap is plain data"));
+    let keep = format!("not {dismissed}::jsonb @> jsonb_build_array(g - 'copied')");
+    admin.batch("dismiss the gaps", Operation::Relay, &update_gaps(target.slot(), "g", &keep)).await?;
     Ok(gaps)
 }
 

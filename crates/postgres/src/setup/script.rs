@@ -6,79 +6,8 @@
 
 use std::collections::HashSet;
 
+use super::object::{Definition, Fact, Kind, Object, PUBLIC, Privilege};
 use crate::sql::schema::statements;
-
-/// The kind of an [`Object`].
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Kind {
-    Schema,
-    Table,
-    Index,
-    /// A change to an object of an earlier release, with the name of its step.
-    Upgrade(String),
-    Function,
-    /// A role, with its plain `create role` statement.
-    Role(String),
-    /// Privileges for this role.
-    Grant(String),
-    /// The comment on a table or a function.
-    Comment,
-}
-
-/// One object, and the SQL that creates or updates it.
-#[derive(Clone, Debug)]
-pub(super) struct Object {
-    pub(super) kind: Kind,
-    /// The unqualified name. For upgrades, grants and comments, the name of the object that they belong to.
-    pub(super) name: String,
-    /// The rows that [`CATALOG`] returns if the object is up to date.
-    pub(super) facts: Vec<String>,
-    /// Whether the test of one of its steps has found something to do.
-    pub(super) is_due: bool,
-    pub(super) sql: String,
-}
-
-impl Object {
-    /// The parameters of a function as `alter function` takes them, which is without defaults and results.
-    pub(super) fn parameters(&self) -> Option<Vec<String>> {
-        let (_, definition) =
-            self.sql.split_once(&format!("create or replace function postrider.{}(", self.name))?;
-        let code = definition.lines().filter_map(|line| line.split("--").next());
-        let code = code.flat_map(str::split_whitespace).collect::<Vec<_>>().join(" ");
-        let mut depth = 1;
-        let end = code.find(|c| {
-            depth += i32::from(c == '(') - i32::from(c == ')');
-            depth == 0
-        })?;
-        let inputs = split_list(&code[..end])
-            .filter(|parameter| !parameter.is_empty() && !parameter.starts_with("out "));
-        Some(inputs.filter_map(|parameter| parameter.split(" default ").next()).map(str::to_owned).collect())
-    }
-}
-
-/// Describes the schema `postrider` as one text per fact. It needs no privileges.
-pub(super) const CATALOG: &str = "
-with n as (select * from pg_namespace where nspname = 'postrider'),
-c as (select c.* from pg_class c join n on c.relnamespace = n.oid),
-p as (select p.* from pg_proc p join n on p.pronamespace = n.oid),
-objects (name, acl) as (
-    select nspname::text, coalesce(nspacl, acldefault('n', nspowner)) from n
-    union all select relname::text, coalesce(relacl, acldefault('r', relowner)) from c
-    union all select unnest(array[proname::text, proname || '/' || pronargs]), coalesce(proacl, acldefault('f', proowner)) from p
-    union all select relname || '.' || attname, attacl from c join pg_attribute on attrelid = c.oid and attnum > 0)
-select 'exists ' || name from objects
-union all select 'body ' || proname || ' ' || prosrc from p
-union all select 'setting ' || proname || ' ' || lower(split_part(setting, '=', 1)) from p, unnest(proconfig) setting
-union all select 'security ' || proname || case when prosecdef then ' definer' else ' invoker' end from p
-union all select 'owner ' || proname || ' ' || proowner::regrole from p
-union all select 'unowned ' || proname from p where not pg_has_role(proowner, 'usage')
-union all select concat_ws(' ', 'comment', proname, obj_description(oid, 'pg_proc')) from p
-union all select 'protected ' || proname from p where not has_function_privilege('public', oid, 'execute')
-union all select 'default ' || proname || ' ' || call[1]
-    from p, regexp_matches(pg_get_function_arguments(p.oid), '([a-z0-9_.]+[(][)])', 'g') call
-union all select concat_ws(' ', 'grant', lower(privilege_type), name, coalesce(rolname, 'public'))
-    from objects cross join aclexplode(acl) left join pg_roles r on r.oid = grantee
-    where grantee = 0 or starts_with(rolname, 'postrider')";
 
 /// An `if` block of a script.
 struct Block<'a> {
@@ -139,12 +68,13 @@ fn add_step(objects: &mut Vec<Object>, step: &str, sql: &str, is_due: bool) -> O
     let kind = match kind {
         "index" => Kind::Index,
         "role" => Kind::Role(sql[sql.find("create role ")?..].split(';').next()?.to_owned()),
+        "columns of the table" => Kind::Columns,
         "function" if !is_due => return Some(()),
         "function" => Kind::Function,
         "comment on the table" => Kind::Comment,
         _ => Kind::Upgrade(step.to_owned()),
     };
-    push(objects, Object { kind, name: name.to_owned(), facts: Vec::new(), is_due, sql: sql.to_owned() });
+    push(objects, Object { is_due, ..Object::new(kind, name, sql, Vec::new()) });
     Some(())
 }
 
@@ -154,57 +84,46 @@ fn push(objects: &mut Vec<Object>, object: Object) {
         Some(last)
             if (&last.kind, &last.name) == (&object.kind, &object.name) && (last.is_due || object.is_due) =>
         {
-            last.sql = format!("{};\n{}", last.sql, object.sql);
-            last.facts.extend(object.facts);
-            last.is_due |= object.is_due;
+            last.merge(object);
         }
         _ => objects.push(object),
     }
 }
 
 fn add(objects: &mut Vec<Object>, sql: &str) -> Option<()> {
-    let object = |kind, name: &str, facts| Object {
-        kind,
-        name: name.to_owned(),
-        facts,
-        is_due: false,
-        sql: sql.to_owned(),
-    };
+    let object = |kind, name, fact| Object::new(kind, name, sql, vec![fact]);
     let name_after = |prefix| sql.strip_prefix(prefix).map(first_name);
     let creations = [
         ("create schema if not exists ", Kind::Schema),
-        ("create table if not exists ", Kind::Table),
-        ("create unlogged table if not exists ", Kind::Table),
+        ("create table if not exists ", Kind::Table { is_logged: true }),
+        ("create unlogged table if not exists ", Kind::Table { is_logged: false }),
     ];
     if let Some((name, kind)) =
         creations.into_iter().find_map(|(prefix, kind)| Some((name_after(prefix)?, kind)))
     {
-        objects.push(object(kind, name, vec![format!("exists {name}")]));
+        objects.push(object(kind, name, Fact::Exists));
     } else if let Some(name) = name_after("create or replace function ") {
-        push(objects, object(Kind::Function, name, function_facts(name, sql)?));
+        push(objects, object(Kind::Function, name, Fact::Definition(definition(sql)?)));
     } else if let Some(name) = name_after("comment on function ") {
         let text = sql.split_once('\'')?.1.strip_suffix('\'')?.replace("''", "'");
-        objects.push(object(Kind::Comment, name, vec![format!("comment {name} {text}")]));
+        objects.push(object(Kind::Comment, name, Fact::Comment(text)));
     } else if let Some(rest) = sql.strip_prefix("revoke execute on function ") {
         // The revocation is part of the function's step, so the function never exists without it.
         for name in split_list(rest.strip_suffix("from public")?) {
             let function = find_function(objects, first_name(name))?;
-            function.sql = format!("{};\nrevoke execute on function {name} from public", function.sql);
+            function.append(&format!("revoke execute on function {name} from public"));
             // A restore without privileges makes the function public again.
-            function.facts.push(format!("protected {}", function.name));
+            function.facts.push(Fact::NotPublic);
         }
     } else {
         for grant in grants(sql)? {
             // A grant on a function, or a grant to PUBLIC, is part of the step that creates the object.
-            let is_public = grant.kind == Kind::Grant("public".to_owned());
+            let is_public = grant.kind == Kind::Grant(PUBLIC.to_owned());
             match objects
                 .iter_mut()
                 .find(|one| one.name == grant.name && (is_public || one.kind == Kind::Function))
             {
-                Some(target) => {
-                    target.sql = format!("{};\n{}", target.sql, grant.sql);
-                    target.facts.extend(grant.facts);
-                }
+                Some(target) => target.merge(grant),
                 None => objects.push(grant),
             }
         }
@@ -212,24 +131,42 @@ fn add(objects: &mut Vec<Object>, sql: &str) -> Option<()> {
     Some(())
 }
 
-/// A function's body, and what a release may change without changing the body: whether it runs as its owner, the names
-/// of the settings in its SET clauses, and the functions without arguments that the defaults of its parameters call.
-fn function_facts(name: &str, sql: &str) -> Option<Vec<String>> {
+/// Parses a `create or replace function` statement.
+fn definition(sql: &str) -> Option<Definition> {
     let mut parts = sql.split("$$");
     let (header, body) = (parts.next()?, parts.next()?);
-    let code = header.lines().filter_map(|line| line.split("--").next());
-    let words: Vec<_> = code.flat_map(str::split_whitespace).collect();
-    let clauses = words.windows(2).filter_map(|pair| match (pair[0], pair[1].split_once("()")) {
-        ("set", _) => Some(format!("setting {name} {}", pair[1])),
-        (before, Some((call, _))) if before != "function" => {
-            Some(format!("default {name} {}()", call.rsplit(['(', ',']).next()?))
-        }
-        _ => None,
-    });
-    let is_definer = words.windows(2).any(|pair| pair == ["security", "definer"]);
-    let security = if is_definer { "definer" } else { "invoker" };
-    let facts = [format!("body {name} {body}"), format!("security {name} {security}")];
-    Some(facts.into_iter().chain(clauses).collect())
+    let words = words(header);
+    let pairs = || words.windows(2).map(|pair| (pair[0], pair[1]));
+    let settings = pairs().filter(|(before, _)| *before == "set").map(|(_, name)| name);
+    // A word may hold other code before the call. The word after `function` is the name that is being defined.
+    let calls = pairs().filter(|(before, _)| *before != "function");
+    let calls = calls.filter_map(|(_, word)| word.split_once("()")?.0.rsplit(['(', ',']).next());
+    Some(Definition {
+        body: body.to_owned(),
+        is_definer: pairs().any(|pair| pair == ("security", "definer")),
+        settings: settings.map(str::to_owned).collect(),
+        default_calls: calls.map(str::to_owned).collect(),
+    })
+}
+
+/// The parameters of a function as `alter function` takes them, which is without defaults and results.
+pub(super) fn parameters(function: &Object) -> Option<Vec<String>> {
+    let (_, rest) =
+        function.sql.split_once(&format!("create or replace function postrider.{}(", function.name))?;
+    let code = words(rest).join(" ");
+    let mut depth = 1;
+    let end = code.find(|c| {
+        depth += i32::from(c == '(') - i32::from(c == ')');
+        depth == 0
+    })?;
+    let inputs =
+        split_list(&code[..end]).filter(|parameter| !parameter.is_empty() && !parameter.starts_with("out "));
+    Some(inputs.filter_map(|parameter| parameter.split(" default ").next()).map(str::to_owned).collect())
+}
+
+/// Splits code at white space, and leaves out its comments.
+fn words(code: &str) -> Vec<&str> {
+    code.lines().filter_map(|line| line.split("--").next()).flat_map(str::split_whitespace).collect()
 }
 
 fn find_function<'a>(objects: &'a mut [Object], name: &str) -> Option<&'a mut Object> {
@@ -250,24 +187,18 @@ fn grants(sql: &str) -> Option<Vec<Object>> {
     let mut grants = Vec::new();
     for target in split_list(&targets[class.len()..]) {
         let name = first_name(target);
-        // The variants of an overloaded function have their own privileges, and differ in their number of arguments.
-        let arguments =
-            target.split_once('(').map(|(_, arguments)| format!("/{}", arguments.split(',').count()));
-        let variant = arguments.unwrap_or_default();
+        let overload = target.split_once('(').map(|(_, arguments)| arguments.split(',').count());
         for role in split_list(roles) {
+            let granted =
+                |action, column| Fact::Granted { privilege: Privilege::new(action, column, role), overload };
             let facts = split_list(privileges).flat_map(|privilege| match privilege.split_once(" (") {
-                Some((privilege, columns)) => split_list(columns.trim_end_matches(')'))
-                    .map(|column| format!("grant {privilege} {name}.{column} {role}"))
+                Some((action, columns)) => split_list(columns.trim_end_matches(')'))
+                    .map(|column| granted(action, Some(column)))
                     .collect(),
-                None => vec![format!("grant {privilege} {name}{variant} {role}")],
+                None => vec![granted(privilege, None)],
             });
-            grants.push(Object {
-                kind: Kind::Grant(role.to_owned()),
-                name: name.to_owned(),
-                facts: facts.collect(),
-                is_due: false,
-                sql: format!("grant {privileges} on {class}{target} to {role}"),
-            });
+            let sql = format!("grant {privileges} on {class}{target} to {role}");
+            grants.push(Object::new(Kind::Grant(role.to_owned()), name, &sql, facts.collect()));
         }
     }
     Some(grants)
@@ -299,15 +230,23 @@ mod tests {
 
     #[test]
     fn a_step_is_due_if_its_own_test_is_true() {
-        let script = "create or replace function postrider.f(a uuid default g()) as $$b$$;
+        let script = "create or replace function postrider.f() as $$b$$;
 if one then\n    step := 'function postrider.f';\n    anything;\n    at all;\nend if;
 if two then\n    step := 'check of the table postrider.t';\n    alter table t add constraint c;\nend if;";
         assert_eq!(step_tests(script).collect::<Vec<_>>(), ["one", "two"]);
         let [function, check] = &super::objects(script, &["one"].into())[..] else { panic!("two objects") };
         assert!(function.is_due && function.sql.ends_with("$$;\nanything;\nat all"), "{function:?}");
-        assert_eq!(function.facts, ["body f b", "security f invoker", "default f g()"]);
         assert_eq!((check.is_due, &*check.name, &*check.sql), (false, "t", "alter table t add constraint c"));
         assert!(super::objects(script, &["two"].into())[0].sql.ends_with("$$"));
+    }
+
+    #[test]
+    fn a_definition_has_the_clauses_of_its_function() {
+        let sql = "create or replace function postrider.f(a uuid default h(1,g())) -- set x = y()
+            security definer set jit = off as $$b$$";
+        let (settings, default_calls) = (["jit".to_owned()].into(), ["g".to_owned()].into());
+        let expected = Definition { body: "b".to_owned(), is_definer: true, settings, default_calls };
+        assert_eq!(definition(sql), Some(expected));
     }
 
     #[test]
@@ -318,8 +257,8 @@ if two then\n    step := 'check of the table postrider.t';\n    alter table t ad
         ) language sql as $$b$$;
         create or replace function postrider.g() returns table (a text) language sql as $$b$$;";
         let [f, g] = &objects(script)[..] else { panic!("two objects") };
-        assert_eq!(f.parameters().expect("a function"), ["a uuid", "b numeric(9, 2)"]);
-        assert_eq!(g.parameters(), Some(Vec::new()));
+        assert_eq!(parameters(f).expect("a function"), ["a uuid", "b numeric(9, 2)"]);
+        assert_eq!(parameters(g), Some(Vec::new()));
     }
 
     #[test]
@@ -359,10 +298,17 @@ if two then\n    step := 'check of the table postrider.t';\n    alter table t ad
     #[test]
     fn grants_are_split_by_role_and_column() {
         let grants = objects("grant select, update (a, b)\n on postrider.t to x, y;");
-        assert_eq!(grants[0].facts, ["grant select t x", "grant update t.a x", "grant update t.b x"]);
+        let to_x = |action, column, overload| Fact::Granted {
+            privilege: Privilege::new(action, column, "x"),
+            overload,
+        };
+        assert_eq!(
+            grants[0].facts,
+            [to_x("select", None, None), to_x("update", Some("a"), None), to_x("update", Some("b"), None)]
+        );
         assert_eq!(grants[1].sql, "grant select, update (a, b) on postrider.t to y");
         let overloads = objects("grant execute on function postrider.f(text), postrider.f(text, text) to x;");
-        assert_eq!(overloads[1].facts, ["grant execute f/2 x"]);
+        assert_eq!(overloads[1].facts, [to_x("execute", None, Some(2))]);
         assert_eq!(overloads[1].sql, "grant execute on function postrider.f(text, text) to x");
     }
 }

@@ -11,7 +11,6 @@ use crate::connect::client::text_parameters;
 use crate::connect::sqlstate::Operation;
 use crate::error::{Error, Reason};
 use crate::preflight::relay_row;
-use crate::preflight::schema_level::SchemaLevel;
 use crate::preflight::source_kind::Source;
 use crate::source::backfill::{self, Backfill};
 use crate::source::wal::create_slot::SlotOptions;
@@ -157,7 +156,7 @@ pub(super) async fn ensure_slot(
     if !promoted {
         preflight::check(admin, target, None).await?;
     }
-    if must_create && inspection.has_coverage {
+    if must_create {
         source::note_creation(admin, target.slot()).await?;
     }
     Ok(must_create)
@@ -195,13 +194,13 @@ pub async fn slot_advance(admin: &Admin, slot: &str, to: AdvanceTo) -> Result<Ls
         AdvanceTo::End => end,
     };
     let position = format!("'{position}'::pg_lsn");
-    record_advance(admin, slot, &relay_row::advancing(admin, &position)).await?;
+    record_advance(admin, slot, &relay_row::advancing(&position)).await?;
     let statement =
         format!("select end_lsn::text from pg_replication_slot_advance({}, {position})", literal(slot));
     let advanced = admin.0.client.query_typed_one(&statement, &[]);
     let advanced =
         admin.with_timeout("advance the slot", Operation::Replicate, ADVANCE_LIMIT, advanced).await;
-    let recorded = record_advance(admin, slot, &relay_row::advanced(admin)).await;
+    let recorded = record_advance(admin, slot, &relay_row::advanced()).await;
     let row = match advanced {
         Ok(row) => row,
         Err(e) => return Err(with_holder_pid(admin, e, slot).await),
@@ -248,12 +247,7 @@ impl UnsentEvents {
     /// Deletes the quarantine rows of a relay that has neither a record nor a slot, and counts the unsent ones. The rows of
     /// discarded and cancelled events only lose their messages, because a new relay of that name must not send them.
     pub async fn delete(admin: &Admin, slot: &str) -> Result<Self, Error> {
-        let statement = if SchemaLevel::read(admin).await? >= SchemaLevel::ROUTES {
-            include_str!("slot/delete_events.sql")
-        } else {
-            include_str!("compat/delete_events.sql")
-        };
-        Self::query(admin, slot, statement).await
+        Self::query(admin, slot, include_str!("slot/delete_events.sql")).await
     }
 
     async fn query(admin: &Admin, slot: &str, statement: &str) -> Result<Self, Error> {

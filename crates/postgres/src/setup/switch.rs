@@ -11,18 +11,19 @@ use tokio::time::sleep;
 use tokio_postgres::types::Type;
 
 use super::apply::{install_schema, run_step};
+use super::component::Component;
+use super::locks::pausing_writers;
 use super::own_poller::has_run;
-use super::plan::Component;
-use super::polling::{init_command, lock_relay_row, pausing_writers, start_polling};
+use super::polling::{init_command, lock_relay_row, start_polling};
 use super::slot::slot_drop;
 use crate::connect::admin::{Admin, QUERY_TIMEOUT};
 use crate::connect::client::Parameter;
 use crate::connect::sqlstate::Operation;
 use crate::error::{Error, FatalProblem, Reason};
 use crate::preflight::checks::{INIT_WAL, add_table};
-use crate::preflight::compat::execute_lost_discards;
 use crate::preflight::coverage::Mode;
 use crate::preflight::inspect::Inspection;
+use crate::preflight::lost_discards::execute_lost_discards;
 use crate::preflight::source_kind::Source;
 use crate::source::backfill::Backfill;
 use crate::source::backfill::selection::DeliveredBefore;
@@ -53,15 +54,21 @@ pub async fn switch_to_polling(
     is_slot_lost: bool,
     on_progress: &mut (dyn FnMut(Progress) + Send),
 ) -> Result<(), Error> {
-    let inspection =
-        &install_schema(admin, Component::Polling(target), target, init_command(None), on_progress).await?;
+    let inspection = &install_schema(
+        admin,
+        Component::Relay(target, Source::Polling),
+        target,
+        init_command(None),
+        on_progress,
+    )
+    .await?;
     inspection.check_backfill_done(target)?;
     check_all_tables_are_configured(admin, target, inspection).await?;
     check_no_generated_column(admin, target, inspection).await?;
     // The slot may have been replaced since the caller looked.
     let missed = &if is_slot_lost && inspection.check_slot(target).is_err() {
         let delivered = Some(DeliveredBefore::of(inspection, Duration::MAX));
-        Some(Backfill { columns: target.mapping().clone(), delivered })
+        Some(Backfill { columns: target.mapping.clone(), delivered })
     } else {
         inspection.check(target).and_then(|()| inspection.check_no_gap(target))?;
         // A slot that skips its pending events would look as if it had none.
@@ -118,7 +125,9 @@ pub async fn switch_to_wal(
     let observer = admin.second_connection().await?;
     source::lock_recovery(&observer, target.slot()).await?;
     preflight::require_source(admin, target.slot(), Source::Polling).await?;
-    let inspection = install_schema(admin, Component::Polling(target), target, INIT_WAL, &mut |_| {}).await?;
+    let inspection =
+        install_schema(admin, Component::Relay(target, Source::Polling), target, INIT_WAL, &mut |_| {})
+            .await?;
     inspection.check_wal_level()?;
     check_all_tables_are_configured(admin, target, &inspection).await?;
     check_running_relay_can_stream(admin, target, &inspection).await?;
@@ -353,9 +362,9 @@ async fn check_no_generated_column(
     inspection: &Inspection,
 ) -> Result<(), Error> {
     for (outbox, table) in
-        source::outboxes(admin, target, target.mapping()).await?.iter().zip(&inspection.tables)
+        source::outboxes(admin, target, &target.mapping).await?.iter().zip(&inspection.tables)
     {
-        let mut required = target.columns().iter().filter(|name| table.columns.contains(name));
+        let mut required = target.columns.iter().filter(|name| table.columns.contains(name));
         if let Some(name) = required.find(|name| outbox.find_column(name).is_none()) {
             let what = format!("the column {name:?} of the table {} is generated", outbox.name);
             let why = "polling does not send generated columns; make it an ordinary column first";

@@ -10,15 +10,15 @@
 //!
 //! A polling relay copies the rows into `postrider.captured` instead, and delivers them like any other event.
 
-pub(crate) mod frames;
-pub(crate) mod order;
+pub mod frames;
+pub mod order;
 mod reader;
-pub(crate) mod records;
+pub mod records;
 pub(crate) mod selection;
 
 use std::time::Duration;
 
-use postrider_relay::internal::COPY_MARKER;
+use postrider_relay::COPY_MARKER;
 
 use crate::connect::admin::Admin;
 use crate::connect::client::text_parameters;
@@ -49,7 +49,6 @@ pub struct BackfillProgress {
 
 impl BackfillProgress {
     /// The watermark at which a [`BackfillReader`] has sent every row.
-    #[doc(hidden)]
     pub fn last_watermark(self) -> postrider_relay::Lsn {
         postrider_relay::Lsn(self.rows.div_ceil(reader::PAGE_ROWS))
     }
@@ -234,11 +233,7 @@ async fn commit_backfill(
             None => update("confirmed_xid = null, confirmed_at = null"),
         });
     }
-    statements.push(if selection.has_coverage {
-        update_gaps(target.slot(), r#"g || '{"copied": true}'"#, "true")
-    } else {
-        update("gap_from = null, gap_to = null")
-    });
+    statements.push(update_gaps(target.slot(), r#"g || '{"copied": true}'"#, "true"));
     admin.batch("record the backfill", Operation::Backfill, &(statements.join("; ") + "; commit")).await?;
     Ok(rows)
 }
@@ -324,9 +319,7 @@ pub async fn finish_backfill(admin: &Admin, target: &RelayTarget) -> Result<Opti
     let inspection = preflight::inspect(admin, target).await?;
     let Some(sent) = inspection.backfill() else { return Ok(None) };
     let slot = literal(target.slot());
-    let close_gaps =
-        inspection.has_coverage.then(|| update_gaps(target.slot(), "g", r#"not g @> '{"copied": true}'"#));
-    let close_gaps = close_gaps.unwrap_or_default();
+    let close_gaps = update_gaps(target.slot(), "g", r#"not g @> '{"copied": true}'"#);
     let statements = format!(
         "begin;
          {close_gaps};

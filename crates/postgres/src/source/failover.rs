@@ -44,14 +44,12 @@ impl Inspection {
     /// An SQL assignment that discards the old cluster's coverage. While that is stored, the transaction ids of a
     /// gap count as foreign and the gap includes every row.
     pub(crate) fn reset_coverage_after_upgrade(&self) -> &'static str {
-        if self.has_coverage && self.is_upgraded() { ", coverage = null" } else { "" }
+        if self.is_upgraded() { ", coverage = null" } else { "" }
     }
 
     /// Whether the server was promoted since a relay last used the slot, and nothing else prevents streaming.
     pub fn awaits_adoption(&self, target: &RelayTarget) -> bool {
-        // Without the checkpoint columns no gap can be recorded.
         self.is_promoted()
-            && self.record.as_ref().is_some_and(|record| record.marks)
             && self.check(target).err().is_none_or(|problem| problem.reason == Reason::SlotElsewhere)
     }
 
@@ -171,7 +169,6 @@ impl DeliveredPosition {
 
     /// Whether the server no longer has all the WAL before this position, as after a point-in-time restore or a
     /// failover to a standby that lagged.
-    #[doc(hidden)]
     pub fn is_rolled_back(&self, inspection: &Inspection, history: &TimelineHistory) -> bool {
         let end = history.switch_point(self.timeline).unwrap_or(inspection.wal_lsn);
         self.system_identifier == inspection.system_identifier

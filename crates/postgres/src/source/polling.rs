@@ -74,7 +74,7 @@ impl PollStream {
                 ended = self.tasks.join_next() => return Err(match ended {
                     Some(Ok(Err(error))) => error,
                     Some(Err(error)) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
-                    _ => Error::Outage("polling has stopped".to_owned()),
+                    _ => Error::Outage("polling has stopped".into()),
                 }),
                 Some(page) = self.pages.recv(), if accepting => self.page = page.into_iter(),
             }
@@ -101,7 +101,6 @@ impl PollStream {
     }
 
     /// How long no event has been acknowledged.
-    #[doc(hidden)]
     pub fn unchanged_for(&self) -> Duration {
         self.advanced.elapsed()
     }

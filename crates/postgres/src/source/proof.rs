@@ -99,7 +99,7 @@ pub async fn prove_slot(
             && has_unread_timeline(admin, target, inspection).await?,
         is_held: inspection.slot_holder().is_some(),
         is_new,
-        is_own: is_new && inspection.has_coverage && created::is_creation_noted(admin, target.slot()).await?,
+        is_own: is_new && created::is_creation_noted(admin, target.slot()).await?,
     };
     let (mut step, mut snapshot, mut error) = (first_step(facts), Snapshot::Unknown, None);
     loop {
@@ -172,7 +172,7 @@ pub async fn record_skipped_events(
 }
 
 /// Returns why [`record_skipped_events`] would have to wait for more than a few seconds, if it would. This changes nothing.
-pub(crate) async fn obstacle_to_recording(
+pub async fn obstacle_to_recording(
     admin: &Admin,
     target: &RelayTarget,
     inspection: &Inspection,
@@ -209,8 +209,8 @@ async fn without_snapshot(
     target: &RelayTarget,
     inspection: &Inspection,
 ) -> Result<SlotProof, Error> {
-    let Some(restart_lsn) = restart_lsn(inspection).filter(|_| inspection.has_coverage) else {
-        return Ok(unproven("it lacks its snapshot, which this schema cannot record; run postrider init"));
+    let Some(restart_lsn) = restart_lsn(inspection) else {
+        return Ok(unproven("it lacks its snapshot, and has no restart position"));
     };
     Ok(if is_missing_snapshot_recorded(admin, target.slot(), restart_lsn).await? {
         unproven("it still lacks its snapshot, for which a gap has been recorded before")

@@ -24,7 +24,7 @@
 //! | `slot_stream::replace_walsender` | The session must continue with the other protocol. |
 //! | [`create_slot`], [`progress`] | There is no slot yet. |
 
-pub(crate) mod acknowledged;
+pub mod acknowledged;
 mod arrivals;
 pub(crate) mod create_slot;
 mod decode;

@@ -14,9 +14,9 @@ use crate::sql::quote::comma_list;
 /// The column's value. A decision is identified by the id of its request in `postrider.command`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(default)]
-pub(crate) struct DecisionsSeen {
+pub struct DecisionsSeen {
     /// The value of `postrider.active_session` for the relay that has written this.
-    pub(crate) session: String,
+    pub session: String,
     /// The last decision that the relay has seen.
     #[serde(rename = "id")]
     pub(crate) last: i64,
@@ -27,12 +27,12 @@ pub(crate) struct DecisionsSeen {
     pub(crate) follows_erasures: bool,
     /// For each erasure that came too late, the number of its unstored events that the broker has confirmed.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub(crate) delivered: BTreeMap<i64, u64>,
+    pub delivered: BTreeMap<i64, u64>,
 }
 
 impl DecisionsSeen {
-    /// Reads the column's text. It is null until a relay of release 0.4 or later has run.
-    pub(crate) fn parse(column: Option<&str>) -> Option<Self> {
+    /// Reads the column's text. It is null until a relay has run.
+    pub fn parse(column: Option<&str>) -> Option<Self> {
         serde_json::from_str(column?).ok()
     }
 
@@ -41,12 +41,12 @@ impl DecisionsSeen {
     }
 
     /// Whether the relay has reported the result of this decision.
-    pub(crate) fn is_settled(&self, decision: i64) -> bool {
+    pub fn is_settled(&self, decision: i64) -> bool {
         decision <= self.last && !self.unsettled.contains(&decision)
     }
 
     /// The negation of [`Self::is_settled`] as an SQL condition on the expression `decision`.
-    pub(crate) fn is_unsettled_sql(&self, decision: &str) -> String {
+    pub fn is_unsettled_sql(&self, decision: &str) -> String {
         format!("({decision} > {} or {decision} = any ('{{{}}}'))", self.last, comma_list(&self.unsettled))
     }
 }

@@ -15,12 +15,12 @@ pub(crate) fn of(position: Position) -> (PgLsn, i64) {
 }
 
 /// Positions as two arrays, `pg_lsn[]` and `bigint[]`.
-pub(crate) fn of_all(positions: &[Position]) -> (Vec<PgLsn>, Vec<i64>) {
+pub fn of_all(positions: &[Position]) -> (Vec<PgLsn>, Vec<i64>) {
     positions.iter().copied().map(of).unzip()
 }
 
 /// Reads a position from column `first` and the one after it.
-pub(crate) fn position(row: &Row, first: usize) -> Result<Position, RowError> {
+pub fn position(row: &Row, first: usize) -> Result<Position, RowError> {
     let commit_lsn: PgLsn = row.try_get(first)?;
     let index: i64 = row.try_get(first + 1)?;
     let index = u32::try_from(index).map_err(|_| format!("event index {index} is out of range"))?;

@@ -1,7 +1,7 @@
 //! Quotes identifiers and literals, and builds lists of them.
 
 /// Quotes an SQL identifier if necessary.
-pub(crate) fn quoted(name: &str) -> String {
+pub fn quoted(name: &str) -> String {
     let mut bytes = name.bytes();
     let starts_plain = bytes.next().is_some_and(|b| b.is_ascii_lowercase() || b == b'_');
     let plain = starts_plain && bytes.all(|b| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'_');
@@ -13,7 +13,7 @@ pub(crate) fn quoted(name: &str) -> String {
 }
 
 /// Quotes an SQL identifier unconditionally.
-pub(crate) fn double_quoted(name: &str) -> String {
+pub fn double_quoted(name: &str) -> String {
     format!("\"{}\"", name.replace('"', "\"\""))
 }
 
@@ -29,12 +29,12 @@ pub(crate) fn interval_text(duration: std::time::Duration) -> String {
 }
 
 /// Quotes each item, and builds an SQL array of type `text[]`.
-pub(crate) fn text_array(items: impl IntoIterator<Item: ToString>) -> String {
+pub fn text_array(items: impl IntoIterator<Item: ToString>) -> String {
     format!("array[{}]::text[]", comma_list(items.into_iter().map(|item| literal(&item.to_string()))))
 }
 
 /// Joins the items with commas, without quoting them.
-pub(crate) fn comma_list(items: impl IntoIterator<Item: ToString>) -> String {
+pub fn comma_list(items: impl IntoIterator<Item: ToString>) -> String {
     items.into_iter().map(|item| item.to_string()).collect::<Vec<_>>().join(", ")
 }
 

@@ -70,7 +70,7 @@ pub(crate) fn create_outbox(table: &TableName) -> String {
 }
 
 /// The statement that adds a missing outbox column, if adding it is a useful fix.
-pub(crate) fn add_column(target: &RelayTarget, table: &TableName, column: &str) -> Option<String> {
+pub fn add_column(target: &RelayTarget, table: &TableName, column: &str) -> Option<String> {
     let kind = outbox_column(column).unwrap_or_else(|| "text".to_owned());
     target.may_add(column).then(|| format!("alter table {table} add column {} {kind}", quoted(column)))
 }

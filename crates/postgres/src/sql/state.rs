@@ -66,29 +66,27 @@ impl Display for RowState {
 
 /// A set of states.
 #[derive(Clone, Copy)]
-pub(crate) struct States(pub(crate) &'static [RowState]);
+pub struct States(pub(crate) &'static [RowState]);
 
 /// Events that have failed and are still in quarantine. The index `quarantine_undelivered` covers these rows.
-pub(crate) const UNDELIVERED: States = States(&[Parked, Released]);
+pub const UNDELIVERED: States = States(&[Parked, Released]);
 /// Events that have not failed, and that the relay will send without an operator.
 pub(crate) const DEFERRED: States = States(&[Waiting, Scheduled]);
 /// Events that will not be sent, or not again.
-pub(crate) const FINAL: States = States(&[Delivered, Discarded, Cancelled]);
+pub const FINAL: States = States(&[Delivered, Discarded, Cancelled]);
 /// Events that are or were in quarantine.
 pub(crate) const FAILED: States = States(&[Parked, Released, Delivered, Discarded]);
 
-/// The condition that a replay has made the row `q`, on any schema.
+/// The condition that a replay has made the row `q`, even if it was stored without `replay_id`.
 pub(crate) const HAS_REPLAY_HEADER: &str = "q.headers::text like '%\"postrider_replay\"%'";
 
 /// The condition that the row `q` records a decision not to send its event. This includes cancellations by the
 /// application, because `postrider.cancellation` does not show whether a late cancellation has stopped the event.
-pub(crate) static IS_DECISION: Sql =
-    sql!("(q.state in ({Discarded}, {Cancelled}) and not {HAS_REPLAY_HEADER})");
+pub static IS_DECISION: Sql = sql!("(q.state in ({Discarded}, {Cancelled}) and not {HAS_REPLAY_HEADER})");
 
-/// Assignments that remove the message from a row, and keep what identifies its event. The column `further` is left to the
-/// caller, because an old schema lacks it.
+/// Assignments that remove the message from a row, and keep what identifies its event.
 pub(crate) const WITHOUT_MESSAGE: &str =
-    "body = null, headers = '{}', outbox_row = null, correlation_id = null";
+    "body = null, headers = '{}', outbox_row = null, correlation_id = null, further = null";
 
 impl Display for States {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {

@@ -1,4 +1,4 @@
-//! The validated names of a relay's slot, publication and tables.
+//! The validated names of a relay's slot, publication and tables, and the settings of those tables.
 
 use std::fmt;
 use std::str::FromStr;
@@ -7,28 +7,38 @@ use postrider_relay::{Columns, EpochUnit, Template};
 
 use crate::sql::quote::{quoted, text_array};
 
-/// The slot, the publication and the outbox tables of one relay.
+/// The slot, the publication and the outbox tables of one relay, and how it uses the tables.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RelayTarget {
     slot: String,
     publication: String,
     tables: Vec<TableName>,
-    columns: Vec<String>,
-    /// Whether extra routes are configured, whose messages the quarantine must be able to store.
-    extra_routes: bool,
-    uuids: Option<Uuids>,
-    layout: Option<String>,
-    /// Each column that a row filter reads, with the filter's text if that is known.
-    filters: Vec<(String, Option<String>)>,
-    payload: String,
-    mapping: Box<Columns>,
-    id_column: String,
-    due: Box<str>,
-    marking: Option<Box<Marking>>,
-    further_marks: Vec<FurtherMark>,
-    mapped_columns: Vec<String>,
-    archive: Option<Box<TableName>>,
-    message_ids: Vec<Template>,
+    /// The columns that every table must have at startup.
+    pub columns: Vec<String>,
+    /// All columns that make up an event, including the optional ones.
+    pub mapped_columns: Vec<String>,
+    /// The column mapping, by which `prune` finds the rows of quarantined events.
+    pub mapping: Columns,
+    /// The id column.
+    pub id_column: String,
+    /// The payload column.
+    pub payload: String,
+    /// The column or JSON path with the due time, as in `outbox.due`. It may be empty.
+    pub due: String,
+    /// The column and the text of each row filter.
+    pub filters: Vec<(String, String)>,
+    /// The setting that says that a framework owns the tables, such as `outbox.preset = cap`.
+    pub layout: Option<String>,
+    /// The `message.id` templates: that of the default message, then one per extra route.
+    pub message_ids: Vec<Template>,
+    /// Set if consumers need UUIDs as message ids.
+    pub uuids: Option<Uuids>,
+    /// How published rows are marked.
+    pub marking: Option<Marking>,
+    /// The columns that are written together with the mark.
+    pub further_marks: Vec<FurtherMark>,
+    /// The table to which pruning moves rows instead of deleting them.
+    pub archive: Option<TableName>,
 }
 
 /// How an application's own poller recorded that it had sent a row. The relay continues to do the same.
@@ -129,14 +139,13 @@ impl RelayTarget {
             publication: publication.to_owned(),
             tables,
             columns: Vec::new(),
-            extra_routes: false,
             uuids: None,
             layout: None,
             filters: Vec::new(),
             payload: String::new(),
-            mapping: Box::default(),
+            mapping: Columns::default(),
             id_column: String::new(),
-            due: Box::default(),
+            due: String::new(),
             marking: None,
             further_marks: Vec::new(),
             mapped_columns: Vec::new(),
@@ -160,76 +169,9 @@ impl RelayTarget {
         &self.tables
     }
 
-    /// The columns that every table must have at startup, as set by [`Self::with_columns`].
-    pub fn columns(&self) -> &[String] {
-        &self.columns
-    }
-
-    /// Requires these columns in every table.
-    #[must_use]
-    pub fn with_columns<'a>(self, columns: impl IntoIterator<Item = &'a str>) -> RelayTarget {
-        RelayTarget { columns: columns.into_iter().map(str::to_owned).collect(), ..self }
-    }
-
-    /// Declares that an event can produce several messages.
-    #[must_use]
-    pub fn with_further(self) -> RelayTarget {
-        RelayTarget { extra_routes: true, ..self }
-    }
-
-    /// Declares that consumers need UUIDs as message ids.
-    #[must_use]
-    pub fn with_uuids(self, uuids: Option<Uuids>) -> RelayTarget {
-        RelayTarget { uuids, ..self }
-    }
-
-    /// Declares that a framework owns the tables. `layout` is the setting that says so, such as
-    /// `outbox.preset = cap`.
-    #[must_use]
-    pub fn with_layout(self, layout: Option<String>) -> RelayTarget {
-        RelayTarget { layout, ..self }
-    }
-
-    /// Names the columns that row filters read.
-    #[must_use]
-    pub fn with_filters<'a>(self, columns: impl IntoIterator<Item = &'a str>) -> RelayTarget {
-        RelayTarget { filters: columns.into_iter().map(|column| (column.to_owned(), None)).collect(), ..self }
-    }
-
-    /// Like [`Self::with_filters`], with the text of each filter.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn with_filter_values<'a>(
-        self,
-        filters: impl IntoIterator<Item = (&'a str, &'a str)>,
-    ) -> RelayTarget {
-        let filters = filters.into_iter().map(|(column, text)| (column.to_owned(), Some(text.to_owned())));
-        RelayTarget { filters: filters.collect(), ..self }
-    }
-
     /// The column and the text of each row filter.
     pub(crate) fn filter_values(&self) -> impl Iterator<Item = (&str, &str)> {
-        self.filters.iter().filter_map(|(column, text)| Some((column.as_str(), text.as_deref()?)))
-    }
-
-    /// Sets the column mapping, by which `prune` finds the rows of quarantined events.
-    #[must_use]
-    pub fn with_mapping(self, mapping: Columns) -> RelayTarget {
-        RelayTarget { mapping: Box::new(mapping), ..self }
-    }
-
-    pub(crate) fn mapping(&self) -> &Columns {
-        &self.mapping
-    }
-
-    /// Names the column or JSON path with the due time, as `outbox.due` does. It may be empty.
-    #[must_use]
-    pub fn with_due(self, setting: &str) -> RelayTarget {
-        RelayTarget { due: setting.into(), ..self }
-    }
-
-    pub(crate) fn due(&self) -> &str {
-        &self.due
+        self.filters.iter().map(|(column, text)| (column.as_str(), text.as_str()))
     }
 
     /// All tables whose inserts the relay reads.
@@ -238,7 +180,7 @@ impl RelayTarget {
     }
 
     /// The schemas and the names of the outbox tables, as two SQL arrays.
-    pub(crate) fn name_arrays(&self) -> (String, String) {
+    pub fn name_arrays(&self) -> (String, String) {
         let schemas = text_array(self.tables.iter().map(|name| &name.schema));
         (schemas, text_array(self.tables.iter().map(|name| &name.table)))
     }
@@ -248,47 +190,16 @@ impl RelayTarget {
     }
 
     /// The target of another relay that maps its tables in the same way.
-    pub(crate) fn for_relay(
-        &self,
-        slot: &str,
-        publication: Option<&str>,
-        tables: Vec<TableName>,
-    ) -> RelayTarget {
+    #[must_use]
+    pub fn for_relay(&self, slot: &str, publication: Option<&str>, tables: Vec<TableName>) -> RelayTarget {
         let publication = publication.unwrap_or(&self.publication).to_owned();
         RelayTarget { slot: slot.to_owned(), publication, tables, ..self.clone() }
     }
 
-    /// Names the column that marks published rows. A backfill skips those rows.
-    #[must_use]
-    pub fn with_published_at(self, setting: Option<&str>) -> RelayTarget {
-        self.with_marking(setting.map(|setting| Marking::Fill(setting.to_owned())))
-    }
-
-    /// Says how published rows are marked.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn with_marking(self, marking: Option<Marking>) -> RelayTarget {
-        RelayTarget { marking: marking.map(Box::new), ..self }
-    }
-
-    pub(crate) fn marking(&self) -> Option<&Marking> {
-        self.marking.as_deref()
-    }
-
-    /// Names the columns that are written together with the mark.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn with_further_marks(self, further_marks: Vec<FurtherMark>) -> RelayTarget {
-        RelayTarget { further_marks, ..self }
-    }
-
-    pub(crate) fn further_marks(&self) -> &[FurtherMark] {
-        &self.further_marks
-    }
-
     /// The columns that marking writes.
-    pub(crate) fn marked_columns(&self) -> impl Iterator<Item = &str> {
-        self.marking()
+    pub fn marked_columns(&self) -> impl Iterator<Item = &str> {
+        self.marking
+            .as_ref()
             .and_then(Marking::column)
             .into_iter()
             .chain(self.further_marks.iter().map(|mark| &*mark.column))
@@ -300,55 +211,8 @@ impl RelayTarget {
     }
 
     /// Whether `outbox.only` tests a column that marking writes, as it must if a mark moves its row to another partition.
-    #[doc(hidden)]
     pub fn has_filter_on_mark(&self) -> bool {
         self.filters_on_marks().next().is_some()
-    }
-
-    /// Names all columns that make up an event, including the optional ones.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn with_mapped_columns<'a>(self, columns: impl IntoIterator<Item = &'a str>) -> RelayTarget {
-        RelayTarget { mapped_columns: columns.into_iter().map(str::to_owned).collect(), ..self }
-    }
-
-    pub(crate) fn mapped_columns(&self) -> &[String] {
-        &self.mapped_columns
-    }
-
-    /// Names a table to which pruning moves rows instead of deleting them.
-    #[must_use]
-    pub fn with_archive(self, archive: Option<TableName>) -> RelayTarget {
-        RelayTarget { archive: archive.map(Box::new), ..self }
-    }
-
-    pub(crate) fn archive(&self) -> Option<&TableName> {
-        self.archive.as_deref()
-    }
-
-    /// Names the payload column.
-    #[must_use]
-    pub fn with_payload(self, column: &str) -> RelayTarget {
-        RelayTarget { payload: column.to_owned(), ..self }
-    }
-
-    /// Sets the id column and the `message.id` templates: that of the default message, then one per extra route.
-    #[must_use]
-    pub fn with_message_ids(self, column: &str, templates: Vec<Template>) -> RelayTarget {
-        RelayTarget { id_column: column.to_owned(), message_ids: templates, ..self }
-    }
-
-    pub(crate) fn message_ids(&self) -> (&str, &[Template]) {
-        (&self.id_column, &self.message_ids)
-    }
-
-    pub(crate) fn payload(&self) -> &String {
-        &self.payload
-    }
-
-    /// The preset setting that defines the tables' columns, if any.
-    pub(crate) fn layout(&self) -> Option<&str> {
-        self.layout.as_deref()
     }
 
     /// Whether adding a missing column is a useful fix. It is not if a framework owns the table or a filter
@@ -359,14 +223,6 @@ impl RelayTarget {
             filter.strip_prefix(column).is_some_and(|rest| rest.is_empty() || rest.starts_with("->"))
         };
         self.layout.is_none() && !self.filters.iter().any(reads_column)
-    }
-
-    pub(crate) fn uuids(&self) -> Option<&Uuids> {
-        self.uuids.as_ref()
-    }
-
-    pub(crate) fn has_further(&self) -> bool {
-        self.extra_routes
     }
 
     /// The same publication and tables with another slot.
@@ -391,7 +247,8 @@ impl TableName {
         TableName::ours("outbox")
     }
 
-    pub(crate) fn ours(table: &str) -> TableName {
+    /// A table of the schema `postrider`.
+    pub fn ours(table: &str) -> TableName {
         TableName { schema: "postrider".to_owned(), table: table.to_owned() }
     }
 }

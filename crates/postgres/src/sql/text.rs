@@ -5,7 +5,7 @@ use std::ops::Deref;
 use std::sync::LazyLock;
 
 /// A statement or fragment that is formatted at its first use. See [`sql`].
-pub(crate) struct Sql(pub(crate) LazyLock<String>);
+pub struct Sql(pub(crate) LazyLock<String>);
 
 /// Like `format!`, for the value of a `static`.
 macro_rules! sql {

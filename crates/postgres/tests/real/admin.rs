@@ -36,7 +36,9 @@ async fn both_clients_use_the_first_writable_host() -> Result<()> {
     // If no host is usable, the error gives the reason for each.
     let none = env.server_url.replace(&format!(",127.0.0.1:{}/", live.port()), "/");
     match Admin::connect(&Server::parse(&none)?).await {
-        Err(Error::Outage(why)) => assert!(why.contains("refused") && why.contains("read only"), "{why}"),
+        Err(Error::Outage(why)) => {
+            assert!(why.message.contains("refused") && why.message.contains("read only"), "{why}");
+        }
         other => panic!("{:?}", other.map(|admin| admin.endpoint())),
     }
     Ok(())

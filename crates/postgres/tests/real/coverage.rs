@@ -47,9 +47,6 @@ async fn a_check_needs_privileges_only_on_the_schema_and_the_relay_table() -> Re
         let error = env.sql.query_one(check, &[]).await.err().context("get a refusal")?;
         let error = error.as_db_error().context("get the server's error")?;
         assert_eq!(error.code(), &SqlState::INSUFFICIENT_PRIVILEGE);
-        // Earlier releases would take a helper in the error's context for a function of the application.
-        let context = error.where_().context("get the context")?;
-        assert_eq!(context.matches("PL/pgSQL function").count(), 1, "{context}");
         let grant = format!("grant {privilege} on postrider.relay to coverage_checker");
         env.execute(&format!("reset role; {grant}; set role coverage_checker")).await?;
     }

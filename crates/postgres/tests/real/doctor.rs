@@ -1,7 +1,8 @@
 //! The order and content of findings. The binary's tests cover each finding and its fix.
 
 use anyhow::Result;
-use postrider_postgres::{FindingCode, Reason, Severity};
+use postrider_operator::diagnosis;
+use postrider_postgres::{FindingCode, Reason, Severity, setup};
 
 use crate::support::{TestEnv, options, start};
 
@@ -11,7 +12,7 @@ const COLUMNS: &[&str] = &["id", "aggregate_type", "aggregate_id", "event_type",
 async fn a_fatal_problem_is_listed_first_with_its_fix() -> Result<()> {
     let env = TestEnv::ready("doctor_stop").await?;
     env.execute("drop publication postrider").await?;
-    let findings = env.admin().await?.doctor(&env.target, COLUMNS).await?;
+    let findings = diagnosis::doctor(&env.admin().await?, &env.target, COLUMNS, true).await?;
     let finding = &findings[0];
     assert_eq!(
         (finding.cause, finding.severity),
@@ -37,7 +38,7 @@ async fn a_prepared_transaction_is_named() -> Result<()> {
         postrider_postgres::SlotOptions { wait: std::time::Duration::from_secs(2), failover: false };
     let second = env.target.with_slot("second")?;
     let problem =
-        crate::support::expect_fatal(env.owner.slot_create(&second, short_wait, &mut |_| {}).await)?;
+        crate::support::expect_fatal(setup::slot_create(&env.owner, &second, short_wait, &mut |_| {}).await)?;
     assert!(problem.why.contains("a prepared transaction"), "{problem}");
     env.execute("rollback prepared 'forgotten'").await
 }

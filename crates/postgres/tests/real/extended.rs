@@ -1,7 +1,7 @@
 //! The oldest and newest supported PostgreSQL versions.
 
 use anyhow::{Context as _, Result};
-use postrider_postgres::Reason;
+use postrider_postgres::{Reason, preflight};
 use testenv::{PostgresOptions, install};
 
 use crate::support::{LIMIT, TestEnv, expect_fatal, options, receive_commit, receives, start};
@@ -14,7 +14,7 @@ async fn exercise(bin: std::path::PathBuf, major: u32) -> Result<()> {
     crate::settings::assert_all_reviewed(&env).await?;
     env.insert("one").await?;
     let end = receive_commit(&mut stream, "one").await?;
-    let inspection = admin.check(&env.target, Some(stream.walsender_pid())).await?;
+    let inspection = preflight::check(&admin, &env.target, Some(stream.walsender_pid())).await?;
     let slot = inspection.slot.context("find the slot")?;
     assert_eq!(slot.failover, (major >= 17).then_some(true));
     // `sent_lsn` is visible only with `pg_read_all_stats`.
@@ -32,7 +32,7 @@ async fn exercise(bin: std::path::PathBuf, major: u32) -> Result<()> {
     env.insert("two").await?;
     receives(&mut stream, "two").await?;
     testenv::eventually("the count to be recorded", LIMIT, async || {
-        let inspection = admin.check(&env.target, Some(stream.walsender_pid())).await?;
+        let inspection = preflight::check(&admin, &env.target, Some(stream.walsender_pid())).await?;
         Ok(inspection.record.filter(|record| record.decoded_txns > 0))
     })
     .await?;
@@ -53,14 +53,14 @@ async fn exercise(bin: std::path::PathBuf, major: u32) -> Result<()> {
     let (admin, stream) = env.run().await?;
     env.execute("drop publication postrider").await?;
     env.insert("unpublished").await?;
-    let problem = expect_fatal(admin.check(&env.target, Some(stream.walsender_pid())).await)?;
+    let problem = expect_fatal(preflight::check(&admin, &env.target, Some(stream.walsender_pid())).await)?;
     assert_eq!(problem.reason, Reason::NoPublication, "{problem}");
     drop(stream);
     env.slot_is_free().await?;
     env.fix_and_stream(problem).await?;
     env.slot_is_free().await?;
     let (_admin, stream) = env.run().await?;
-    crate::quarantine::exercise(env, stream).await
+    Box::pin(crate::quarantine::exercise(env, stream)).await
 }
 
 #[tokio::test(flavor = "multi_thread")]

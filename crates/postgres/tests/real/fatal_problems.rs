@@ -2,7 +2,7 @@
 //! problems.
 
 use anyhow::{Context as _, Result};
-use postrider_postgres::{Error, Reason};
+use postrider_postgres::{Error, Reason, preflight};
 
 use crate::support::{LIMIT, TestEnv, expect_fatal, options, receives, start};
 
@@ -80,7 +80,7 @@ async fn a_server_crash_is_not_mistaken_for_a_recreated_slot() -> Result<()> {
     env.insert("read").await?;
     receives(&mut stream, "read").await?;
     testenv::eventually("the count to be recorded", LIMIT, async || {
-        let inspection = admin.check(&env.target, Some(stream.walsender_pid())).await?;
+        let inspection = preflight::check(&admin, &env.target, Some(stream.walsender_pid())).await?;
         Ok(inspection.record.filter(|record| record.decoded_txns > 0))
     })
     .await?;
@@ -98,7 +98,7 @@ async fn a_publication_dropped_while_running() -> Result<()> {
     receives(&mut stream, "before").await?;
     env.execute("drop publication postrider").await?;
     env.insert("after").await?;
-    let problem = expect_fatal(admin.check(&env.target, Some(stream.walsender_pid())).await)?;
+    let problem = expect_fatal(preflight::check(&admin, &env.target, Some(stream.walsender_pid())).await)?;
     assert_eq!(problem.reason, Reason::NoPublication, "{problem}");
     // Up to PostgreSQL 17, the stream fails with the same problem.
     if admin.version() < 18 {

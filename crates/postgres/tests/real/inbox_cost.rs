@@ -3,19 +3,21 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use postrider_postgres::internal::prune::prune_inbox;
-use postrider_postgres::{InboxFilter, Prunable};
+use postrider_operator::queries;
+use postrider_operator::queries::inbox_rows::InboxFilter;
+use postrider_postgres::prune::prune_inbox;
+use postrider_postgres::{Prunable, prune, setup};
 
 use crate::support::TestEnv;
 
-const LIST: &str = include_str!("../../src/operator/inbox_rows/oldest_first.sql");
-const BY_ID: &str = include_str!("../../src/operator/inbox_rows/by_id.sql");
-const DEFERRED: &str = include_str!("../../src/operator/deferred/oldest_first.sql");
+const LIST: &str = include_str!("../../../operator/src/queries/inbox_rows/oldest_first.sql");
+const BY_ID: &str = include_str!("../../../operator/src/queries/inbox_rows/by_id.sql");
+const DEFERRED: &str = include_str!("../../../operator/src/queries/deferred/oldest_first.sql");
 
 /// Each consumer has completed its share of the rows in the last 60 days. The table has no statistics.
 async fn inbox(name: &str, rows: u32, consumers: u32) -> Result<TestEnv> {
     let env = TestEnv::empty(name).await?;
-    env.owner.init_inbox(&mut |_| {}).await?;
+    setup::init_inbox(&env.owner, &mut |_| {}).await?;
     env.execute(&format!(
         "alter table postrider.inbox set (autovacuum_enabled = off);
          insert into postrider.inbox (consumer, message_id, status, received_at, completed_at)
@@ -101,7 +103,9 @@ async fn deferred_messages_are_selected_by_index() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_oldest_rows_of_all_consumers_are_listed_and_pruned() -> Result<()> {
     let env = inbox("inbox_oldest", 12_000, 3).await?;
-    let listed = env.owner.inbox_rows(&InboxFilter { completed: true, ..InboxFilter::default() }, 50).await?;
+    let listed =
+        queries::inbox_rows(&env.owner, &InboxFilter { completed: true, ..InboxFilter::default() }, 50)
+            .await?;
     let ids: Vec<_> = listed.into_iter().map(|row| row.message_id).collect();
     assert_eq!(ids, (1..=50).map(|n| format!("E-{n}")).collect::<Vec<_>>());
 
@@ -112,10 +116,10 @@ async fn the_oldest_rows_of_all_consumers_are_listed_and_pruned() -> Result<()> 
     .await?;
     for failed in [false, true] {
         let rows = Prunable { older_than: Duration::from_secs(22 * 86_400), consumer: None, failed };
-        let (expected, mut reports) = (env.owner.inbox_prunable(&rows).await?, Vec::new());
+        let (expected, mut reports) = (prune::inbox_prunable(&env.owner, &rows).await?, Vec::new());
         assert_eq!(prune_inbox(&env.owner, &rows, &mut |deleted| reports.push(deleted)).await?, expected);
         assert!(reports.len() > 2 && reports.last() == Some(&expected), "{reports:?}");
-        assert_eq!(env.owner.inbox_prunable(&rows).await?, 0);
+        assert_eq!(prune::inbox_prunable(&env.owner, &rows).await?, 0);
     }
     assert!(env.sql.query("select from postrider.inbox_pruning", &[]).await?.is_empty());
     Ok(())

@@ -1,20 +1,19 @@
 //! `init` on real servers. The tests of the binary cover the usual cases.
 
 use anyhow::{Context as _, Result};
-use postrider_postgres::{Progress, Reason, RelayTarget, TableName};
+use postrider_postgres::{Progress, Reason, RelayTarget, TableName, setup};
 use testenv::{Sql, eventually};
 
 use crate::support::{INIT, LIMIT, TestEnv, expect_fatal, shared, socket_url};
 
 async fn made(env: &TestEnv) -> Result<Vec<(String, bool)>> {
     let mut made = Vec::new();
-    env.owner
-        .init(&env.target, INIT, &mut |progress| {
-            if let Progress::Object { object, created } = progress {
-                made.push((object, created));
-            }
-        })
-        .await?;
+    setup::init_with_backfill(&env.owner, &env.target, INIT, None, &mut |progress| {
+        if let Progress::Object { object, created } = progress {
+            made.push((object, created));
+        }
+    })
+    .await?;
     Ok(made)
 }
 

@@ -3,8 +3,10 @@
 use std::time::Duration;
 
 use anyhow::{Result, bail, ensure};
+use postrider_operator::queries::inbox_rows::InboxFilter;
+use postrider_operator::{diagnosis, queries};
 use postrider_postgres::{
-    Admin, Error, FatalProblem, InboxFilter, Prunable, Reason, RelayTarget, Server, TableName,
+    Admin, Error, FatalProblem, Prunable, Reason, RelayTarget, Server, TableName, preflight, prune, setup,
 };
 use testenv::Postgres;
 
@@ -36,19 +38,23 @@ fn old(failed: bool) -> Prunable {
 impl InboxCommand {
     /// Makes the same calls as the command.
     async fn run(self, admin: &Admin) -> Result<(), Error> {
-        assert!(admin.has_inbox().await?, "the inbox exists");
+        assert!(preflight::has_inbox(admin).await?, "the inbox exists");
         let any = InboxFilter::default();
         match self {
-            InboxCommand::List => assert_eq!(admin.inbox_rows(&any, 10).await?.len(), 1),
+            InboxCommand::List => assert_eq!(queries::inbox_rows(admin, &any, 10).await?.len(), 1),
             InboxCommand::ListId => {
                 let of_id = InboxFilter { message_id: Some("E-1".to_owned()), ..any };
-                assert_eq!(admin.inbox_rows(&of_id, 10).await?.len(), 1);
+                assert_eq!(queries::inbox_rows(admin, &of_id, 10).await?.len(), 1);
             }
-            InboxCommand::Show => assert_eq!(admin.inbox_records("worker", "E-1", None).await?.len(), 1),
-            InboxCommand::Retry => assert!(!admin.inbox_retry("worker", "", "E-2").await?),
-            InboxCommand::Discard => assert!(!admin.inbox_discard("worker", "", "E-2").await?),
-            InboxCommand::Prune => assert_eq!(admin.inbox_prune(&old(false)).await?, 0),
-            InboxCommand::PruneFailed => assert_eq!(admin.inbox_prune(&old(true)).await?, 0),
+            InboxCommand::Show => {
+                assert_eq!(queries::inbox_records(admin, "worker", "E-1", None).await?.len(), 1);
+            }
+            InboxCommand::Retry => assert!(!queries::inbox_retry(admin, "worker", "", "E-2").await?),
+            InboxCommand::Discard => assert!(!queries::inbox_discard(admin, "worker", "", "E-2").await?),
+            InboxCommand::Prune => assert_eq!(prune::prune_inbox(admin, &old(false), &mut |_| {}).await?, 0),
+            InboxCommand::PruneFailed => {
+                assert_eq!(prune::prune_inbox(admin, &old(true), &mut |_| {}).await?, 0);
+            }
         }
         Ok(())
     }
@@ -57,7 +63,7 @@ impl InboxCommand {
 #[tokio::test(flavor = "multi_thread")]
 async fn inbox_commands_suggest_only_the_grants_they_need() -> Result<()> {
     let env = TestEnv::empty("inbox_rights").await?;
-    env.owner.init_inbox(&mut |_| {}).await?;
+    setup::init_inbox(&env.owner, &mut |_| {}).await?;
     env.execute("select postrider.inbox_record_failure('worker', 'E-1', 'no paper')").await?;
     let usage = "grant usage on schema postrider to ";
     let select = "grant select on postrider.inbox to ";
@@ -98,7 +104,7 @@ async fn make_inbox(env: &TestEnv, server: &Postgres, role: &str) -> Result<Vec<
     for _ in 0..4 {
         let admin = Admin::connect(&Server::parse(&socket_url(server, &who, env.target.slot()))?).await?;
         let mut reported = 0;
-        let Err(error) = admin.init_inbox(&mut |_| reported += 1).await else {
+        let Err(error) = setup::init_inbox(&admin, &mut |_| reported += 1).await else {
             ensure!(reported > 10, "only {reported} objects were reported");
             return Ok(problems);
         };
@@ -164,14 +170,14 @@ async fn inbox_installation_is_atomic_and_names_missing_privileges() -> Result<(
 #[tokio::test(flavor = "multi_thread")]
 async fn an_inbox_with_several_owners_needs_a_superuser() -> Result<()> {
     let env = TestEnv::empty("of_several").await?;
-    env.owner.init_inbox(&mut |_| {}).await?;
+    setup::init_inbox(&env.owner, &mut |_| {}).await?;
     env.execute("create role of_one login; alter schema postrider owner to of_one").await?;
     env.execute("drop index postrider.inbox_open").await?;
     let one = Server::parse(&socket_url(shared().await?, "of_one", "of_several"))?;
-    let problem = expect_fatal(Admin::connect(&one).await?.init_inbox(&mut |_| {}).await)?;
+    let problem = expect_fatal(setup::init_inbox(&Admin::connect(&one).await?, &mut |_| {}).await)?;
     assert_eq!(problem.cure, ["postrider init --inbox"]);
     assert!(problem.why.contains("of_one and postgres: run it as a superuser"), "{problem}");
-    env.owner.init_inbox(&mut |_| {}).await?;
+    setup::init_inbox(&env.owner, &mut |_| {}).await?;
     Ok(())
 }
 
@@ -187,7 +193,8 @@ async fn init_names_the_privilege_or_owner_for_each_step() -> Result<()> {
     )
     .await?;
     let admin = Admin::connect(&unprivileged_role(&env, &server, "of_maker").await?).await?;
-    let init = async || expect_fatal(admin.init(&env.target, INIT, &mut |_| {}).await);
+    let init =
+        async || expect_fatal(setup::init_with_backfill(&admin, &env.target, INIT, None, &mut |_| {}).await);
     // Creating the schema needs CREATE on the database.
     let problem = init().await?;
     assert_eq!(problem.cure, ["grant create on database of_relay to of_maker"]);
@@ -206,15 +213,17 @@ async fn init_names_the_privilege_or_owner_for_each_step() -> Result<()> {
     let problem = init().await?;
     assert_eq!(problem.cure, ["alter role of_maker replication"]);
     env.apply(&problem).await?;
-    admin.init(&env.target, INIT, &mut |_| {}).await?;
+    setup::init_with_backfill(&admin, &env.target, INIT, None, &mut |_| {}).await?;
 
     // The owner is named even to a role without USAGE on the schema.
     env.execute("drop table postrider.quarantine; create role of_other login").await?;
     let other = Server::parse(&socket_url(&server, "of_other", "of_relay"))?;
-    let problem = expect_fatal(Admin::connect(&other).await?.init(&env.target, INIT, &mut |_| {}).await)?;
+    let problem = expect_fatal(
+        setup::init_with_backfill(&Admin::connect(&other).await?, &env.target, INIT, None, &mut |_| {}).await,
+    )?;
     assert_eq!(problem.cure, ["postrider init"]);
     assert!(problem.why.ends_with("run it as of_maker"), "{problem}");
-    admin.init(&env.target, INIT, &mut |_| {}).await?;
+    setup::init_with_backfill(&admin, &env.target, INIT, None, &mut |_| {}).await?;
     Ok(())
 }
 
@@ -227,7 +236,8 @@ async fn the_doctor_examines_a_table_in_a_schema_that_its_role_may_not_use() -> 
     env.execute("create schema shop; create table shop.events (aggregate_id text, gone int)").await?;
     env.execute("alter table shop.events drop column gone").await?;
     env.init().await?;
-    let findings = env.admin().await?.doctor(&env.target, &["aggregate_id", "gone"]).await?;
+    let findings =
+        diagnosis::doctor(&env.admin().await?, &env.target, &["aggregate_id", "gone"], true).await?;
     let missing: Vec<_> = findings.iter().filter(|finding| finding.what.contains("has no column")).collect();
     ensure!(missing.len() == 1 && missing[0].what.contains("gone"), "{findings:?}");
     Ok(())

@@ -1,20 +1,19 @@
-//! The SQL of each quarantine job, run as the relay's role and repeated to show that it is idempotent.
-
-#![expect(deprecated, reason = "a job is converted to a task, so these tests cover both interfaces")]
+//! The SQL of each quarantine task, run as the relay's role and repeated to show that it is idempotent.
 
 mod fixture;
 mod messages;
 mod prune;
+mod reading;
 mod sessions;
 
 use anyhow::{Result, bail};
 use postrider_postgres::{Quarantine, SlotStream};
-use postrider_relay::quarantine::task::{RowCause, RowToStore, Task};
-use postrider_relay::quarantine::{FailedRetry, Job, JobResult, NewRow, ParkedAggregate, Scope};
+use postrider_relay::quarantine::task::{Task, TaskOutput};
+use postrider_relay::quarantine::{NewRow, ParkedAggregate, RowCause, Scope};
 use postrider_relay::{Position, Reason};
 
 use crate::support::TestEnv;
-use fixture::{Fixture, at, event_scoped, key, keys, positions, released, row};
+use fixture::{Fixture, at, event_scoped, failed, key, keys, positions, released, row};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn storing_does_not_overwrite_existing_rows() -> Result<()> {
@@ -43,7 +42,7 @@ async fn open_loads_parked_aggregates_and_unacknowledged_positions() -> Result<(
     let rows = vec![
         below,
         fixture.row(0, "a"),
-        fixture.row(1, "b"),
+        released(fixture.row(1, "b")),
         released(fixture.row(2, "b")),
         fixture.row(3, "a"),
         event_scoped(fixture.row(4, "c")),
@@ -69,10 +68,8 @@ async fn open_loads_parked_aggregates_and_unacknowledged_positions() -> Result<(
     assert_eq!(page.positions, [fixture.at(0), fixture.at(1), fixture.at(2)]);
     assert!(!page.complete);
     for (positions, complete) in [(3, false), (4, true), (5, true)] {
-        let job = Job::Positions { after: fixture.at(2), positions };
-        let JobResult::Positions(page) = fixture.quarantine.perform(&job).await? else {
-            bail!("no positions")
-        };
+        let task = Task::Positions { after: fixture.at(2), positions };
+        let TaskOutput::Positions(page) = fixture.perform(&task).await? else { bail!("no positions") };
         let all = [3, 4, 5, 6].map(|n| fixture.at(n));
         assert_eq!((&*page.positions, page.complete), (&all[..positions.min(4)], complete));
     }
@@ -102,9 +99,7 @@ async fn release_changes_only_earlier_rows_and_only_once() -> Result<()> {
 
     // After a failed retry, only a newer request releases the row again. Naming one row releases its
     // aggregate.
-    let put_back =
-        FailedRetry { position: fixture.at(1), reason: Reason::Nacked, detail: "no".to_owned(), attempts: 3 };
-    assert!(matches!(fixture.quarantine.perform(&Job::PutBack(put_back)).await?, JobResult::PutBack));
+    fixture.perform(&Task::PutBack(failed(fixture.at(1), Reason::Nacked, "no", 3))).await?;
     assert_eq!(fixture.states().await?, "parked parked parked released parked parked");
     assert_eq!(fixture.release(&first).await?, (0, Vec::new()));
     let second = fixture.request(11, &[], &[3]);
@@ -124,7 +119,7 @@ async fn discard_changes_only_named_rows_and_reports_unblocked_aggregates() -> R
         fixture.row(1, "a"),
         fixture.row(2, "a"),
         fixture.row(3, "b"),
-        fixture.row(4, "c"),
+        released(fixture.row(4, "c")),
         released(fixture.row(5, "c")),
         event_scoped(fixture.row(6, "d")),
         fixture.row(20, "b"),
@@ -169,23 +164,14 @@ async fn park_changes_whole_aggregates_and_only_once() -> Result<()> {
 async fn a_waiting_row_that_is_erased_while_it_fails_parks_its_followers_only_under_scope_key() -> Result<()>
 {
     let mut fixture = Fixture::ready("quarantine_finish").await?;
-    let rows = [(1, "a"), (2, "a"), (3, "b"), (4, "b")].map(|(number, id)| RowToStore {
-        cause: Some(RowCause::RejectingRoute),
-        ..fixture.row(number, id).into()
-    });
+    let rows = [(1, "a"), (2, "a"), (3, "b"), (4, "b")]
+        .map(|(number, id)| NewRow { cause: RowCause::RejectingRoute, ..fixture.row(number, id) });
     fixture.quarantine.perform_task(&Task::Store(rows.into())).await?;
     let erase = "update postrider.quarantine q set state = 'discarded' where commit_lsn =
                    (select min(commit_lsn) from postrider.quarantine where aggregate_key = q.aggregate_key)";
     fixture.env.execute(erase).await?;
-    let failed = [(1, Scope::Event), (3, Scope::Key)].map(|(number, scope)| {
-        let row = FailedRetry {
-            position: fixture.at(number),
-            reason: Reason::Unrouted,
-            detail: String::new(),
-            attempts: 1,
-        };
-        (row, RowCause::Route, scope)
-    });
+    let failed = [(1, Scope::Event), (3, Scope::Key)]
+        .map(|(number, scope)| (failed(fixture.at(number), Reason::Unrouted, "", 1), scope));
     fixture
         .quarantine
         .perform_task(&Task::Finish { delivered: Vec::new(), failed: failed.into(), replays: Vec::new() })
@@ -205,16 +191,16 @@ async fn a_batch_respects_its_limits_and_skips_rows_in_flight() -> Result<()> {
         event_scoped(fixture.row(4, "a")),
         without_aggregate,
     ];
-    let parked = fixture.row(6, "a");
+    let parked = fixture.row(6, "c");
     fixture.store(rows.map(released).into_iter().chain([parked]).collect()).await?;
+    fixture.env.execute("update postrider.quarantine set body = repeat('x', 10000)::bytea").await?;
     let all = [1, 2, 3, 4, 5].map(|n| fixture.at(n));
     for (busy, busy_rows, rows, bytes, expected, more) in [
         (&[][..], &[][..], 100, 1 << 20, &[1, 2, 3, 4, 5][..], false),
         (&[], &[], 5, 1 << 20, &[1, 2, 3, 4, 5], false),
         (&[], &[], 4, 1 << 20, &[1, 2, 3, 4], true),
-        // The bodies have 300 bytes each.
-        (&[], &[], 100, 900, &[1, 2, 3], true),
-        (&[], &[], 100, 899, &[1, 2], true),
+        (&[], &[], 100, 35_000, &[1, 2, 3], true),
+        (&[], &[1, 2], 100, 35_000, &[3, 4, 5], false),
         (&[], &[], 100, 1, &[1], true),
         (&["a"], &[], 100, 1 << 20, &[2, 4, 5], false),
         (&["a", "b"], &[4], 100, 1 << 20, &[5], false),
@@ -248,9 +234,10 @@ async fn an_aggregate_is_free_when_its_last_row_is_delivered() -> Result<()> {
     fixture.store(rows).await?;
     let (one, both) = ([fixture.at(1)], [fixture.at(2), fixture.at(3), fixture.at(4), fixture.at(5)]);
     assert_eq!(fixture.delivered(&one).await?, (1, Vec::new()));
-    assert_eq!(fixture.delivered(&both).await?, (3, keys(&["a", "b"])));
-    assert_eq!(fixture.delivered(&both).await?, (0, keys(&["a", "b"])));
-    assert_eq!(fixture.states().await?, "delivered delivered delivered delivered parked");
+    // A confirm overrides the decision that has parked a row since it was read.
+    assert_eq!(fixture.delivered(&both).await?, (4, keys(&["a", "b", "d"])));
+    assert_eq!(fixture.delivered(&both).await?, (0, keys(&["a", "b", "d"])));
+    assert_eq!(fixture.states().await?, "delivered delivered delivered delivered delivered");
     Ok(())
 }
 
@@ -266,18 +253,10 @@ async fn a_failed_retry_parks_the_whole_aggregate() -> Result<()> {
     ];
     fixture.store(rows).await?;
     fixture.delivered(&[fixture.at(1)]).await?;
-    let put_back = |position| {
-        Job::PutBack(FailedRetry {
-            position,
-            reason: Reason::ChannelClosed,
-            detail: "a\0b".to_owned(),
-            attempts: 2,
-        })
-    };
+    let put_back = |position| Task::PutBack(failed(position, Reason::ChannelClosed, "a\0b", 2));
     for _ in 0..2 {
         for n in [2, 4] {
-            let job = put_back(fixture.at(n));
-            assert!(matches!(fixture.quarantine.perform(&job).await?, JobResult::PutBack));
+            fixture.perform(&put_back(fixture.at(n))).await?;
         }
     }
     assert_eq!(fixture.states().await?, "delivered parked released parked released");
@@ -285,7 +264,7 @@ async fn a_failed_retry_parks_the_whole_aggregate() -> Result<()> {
     let details: String = fixture.env.sql.query_one(details, &[]).await?.get(0);
     assert_eq!(details, "channel_closed a\u{FFFD}b 14, channel_closed a\u{FFFD}b 14");
     // A delivered row does not come back.
-    fixture.quarantine.perform(&put_back(fixture.at(1))).await?;
+    fixture.perform(&put_back(fixture.at(1))).await?;
     assert_eq!(fixture.states().await?, "delivered parked released parked released");
     Ok(())
 }
@@ -304,9 +283,7 @@ pub(crate) async fn exercise(env: TestEnv, stream: SlotStream) -> Result<()> {
     let (page, more) = fixture.page(&["c"], &[], 1, 1 << 20).await?;
     assert_eq!((positions(&page), more), (vec![fixture.at(1)], true));
     assert_eq!(fixture.delivered(&[fixture.at(1)]).await?, (1, Vec::new()));
-    let failed =
-        FailedRetry { position: fixture.at(2), reason: Reason::Nacked, detail: String::new(), attempts: 1 };
-    fixture.quarantine.perform(&Job::PutBack(failed)).await?;
+    fixture.perform(&Task::PutBack(failed(fixture.at(2), Reason::Nacked, "", 1))).await?;
     let (parked, undelivered, released, page) = fixture.open(10).await?;
     assert_eq!((parked.len(), undelivered, released), (2, 2, true));
     assert_eq!((page.positions.len(), page.complete), (4, true));

@@ -1,7 +1,7 @@
 //! The files of `sql/` beside a running application, and the default ids.
 
 use anyhow::{Context as _, Result};
-use postrider_postgres::{SCHEMA_SQL, SQL_FILES};
+use postrider_postgres::{SCHEMA_SQL, SQL_FILES, setup};
 use testenv::{Sql, eventually};
 use tokio_postgres::error::SqlState;
 
@@ -37,7 +37,7 @@ async fn a_current_schema_is_not_locked() -> Result<()> {
             and (locktype = 'advisory' or locktype = 'relation' and (relation >= 16384 or mode <> 'AccessShareLock'))";
         assert_eq!(session.query(locks, &[]).await?.len(), 0);
     }
-    env.owner.init_inbox(&mut |_| {}).await?;
+    setup::init_inbox(&env.owner, &mut |_| {}).await?;
     Ok(())
 }
 
@@ -108,7 +108,7 @@ async fn every_function_and_table_has_a_one_line_comment() -> Result<()> {
     assert_eq!(comments(&env).await?, expected);
     env.execute(REMOVE_COMMENTS).await?;
     env.init().await?;
-    env.owner.init_inbox(&mut |_| {}).await?;
+    setup::init_inbox(&env.owner, &mut |_| {}).await?;
     assert_eq!(comments(&env).await?, expected);
     Ok(())
 }
@@ -117,7 +117,7 @@ async fn every_function_and_table_has_a_one_line_comment() -> Result<()> {
 async fn comments_need_no_privilege_and_spare_the_tables_of_others() -> Result<()> {
     let env = TestEnv::ready("foreign_comments").await?;
     env.execute(REMOVE_COMMENTS).await?;
-    let plan = env.admin().await?.init_plan(&env.target, INIT).await?;
+    let plan = setup::init_plan(&env.admin().await?, &env.target, INIT).await?;
     assert!(plan.iter().all(|step| step.present), "{plan:?}");
 
     env.execute(

@@ -9,7 +9,7 @@ use crate::support::{RELAY, RELAY_PASSWORD, TestEnv, expect_fatal, options, rece
 /// Extracts the message of the expected outage.
 fn outage<T>(result: Result<T, Error>) -> Result<String> {
     match result {
-        Err(Error::Outage(why)) => Ok(why),
+        Err(Error::Outage(why)) => Ok(why.message),
         Err(e) => bail!("expected an outage, got: {e}"),
         Ok(_) => bail!("expected an outage, but it succeeded"),
     }

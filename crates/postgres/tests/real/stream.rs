@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use postrider_postgres::{Admin, Error, Reason, SlotStream};
+use postrider_postgres::{Admin, Error, Reason, SlotStream, preflight};
 use postrider_relay::Frame;
 use testenv::{Postgres, PostgresOptions, Sql, eventually};
 
@@ -79,7 +79,7 @@ async fn values_are_printed_the_same_whatever_the_role_prefers() -> Result<()> {
 async fn a_report_moves_the_slot_and_the_drain_is_recorded() -> Result<()> {
     let env = TestEnv::ready("reported").await?;
     let (admin, mut stream) = env.run().await?;
-    let inspection = admin.check(&env.target, Some(stream.walsender_pid())).await?;
+    let inspection = preflight::check(&admin, &env.target, Some(stream.walsender_pid())).await?;
     assert_eq!(
         inspection.record.and_then(|record| record.watermark),
         None,
@@ -93,7 +93,6 @@ async fn a_report_moves_the_slot_and_the_drain_is_recorded() -> Result<()> {
         Ok((slot.confirmed_flush_lsn == Some(one)).then_some(()))
     })
     .await?;
-    assert_eq!(stream.last_acknowledged(), one);
     env.insert("two").await?;
     let two = receive_commit(&mut stream, "two").await?;
     let position = env.close_at(stream, two).await?;
@@ -142,7 +141,8 @@ async fn ended_sessions_are_outages_and_can_be_restarted() -> Result<()> {
     outage(&mut stream).await?;
     drop(stream);
     eventually("the check to see it", LIMIT, async || {
-        Ok(matches!(admin.check(&env.target, Some(1)).await, Err(Error::Outage(_))).then_some(()))
+        Ok(matches!(preflight::check(&admin, &env.target, Some(1)).await, Err(Error::Outage(_)))
+            .then_some(()))
     })
     .await?;
 
@@ -159,7 +159,7 @@ async fn ended_sessions_are_outages_and_can_be_restarted() -> Result<()> {
 
     server.stop(testenv::Stop::Fast).await?;
     match env.admin().await {
-        Err(Error::Outage(why)) => assert!(why.contains("refused"), "{why}"),
+        Err(Error::Outage(why)) => assert!(why.message.contains("refused"), "{why}"),
         other => panic!("{:?}", other.map(|admin| admin.endpoint())),
     }
     server.start_again().await?;
@@ -225,7 +225,7 @@ async fn an_idle_server_is_not_a_dead_link() -> Result<()> {
     while let Ok(frame) = tokio::time::timeout_at(until, stream.next()).await {
         frame?;
     }
-    let inspection = admin.check(&env.target, Some(stream.walsender_pid())).await?;
+    let inspection = preflight::check(&admin, &env.target, Some(stream.walsender_pid())).await?;
     assert!(stream.dead_link(&inspection).is_none());
     env.insert("awake").await?;
     receives(&mut stream, "awake").await
@@ -266,7 +266,7 @@ async fn a_shutdown_is_recognized_and_completes_after_disconnecting() -> Result<
     server.signal_stop(testenv::Stop::Fast)?;
     // SQL connections end, while the walsender keeps waiting for an acknowledgement.
     eventually("the old connection to end", LIMIT, async || {
-        Ok(matches!(admin.check(&env.target, None).await, Err(Error::Outage(_))).then_some(()))
+        Ok(matches!(preflight::check(&admin, &env.target, None).await, Err(Error::Outage(_))).then_some(()))
     })
     .await?;
     match env.admin().await {

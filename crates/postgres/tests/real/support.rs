@@ -5,11 +5,11 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail};
 use postrider_postgres::{
     Admin, Error, FatalProblem, Inspection, Progress, ROLES_SQL, Reason, RelayTarget, Server, SlotOptions,
-    SlotStream, TableName,
+    SlotStream, TableName, preflight, setup, source,
 };
 use postrider_relay::{
-    Backoff, CheckOutcome, Frame, Lsn, MappingSettings, Now, Options, Output, QuarantineScope, Relay,
-    Settings, Unrouted, Watermark,
+    Backoff, CheckOutcome, Frame, Lsn, MappingSettings, Now, Output, QuarantineScope, Relay, Settings,
+    Unrouted, Watermark,
 };
 use testenv::{Postgres, PostgresOptions, Sql, eventually};
 use tokio::sync::OnceCell;
@@ -87,7 +87,7 @@ impl TestEnv {
     }
 
     pub(crate) async fn init(&self) -> Result<(), Error> {
-        self.owner.init(&self.target, INIT, &mut |_: Progress| {}).await?;
+        setup::init_with_backfill(&self.owner, &self.target, INIT, None, &mut |_: Progress| {}).await?;
         self.grant().await
     }
 
@@ -95,7 +95,7 @@ impl TestEnv {
     pub(crate) async fn grant(&self) -> Result<(), Error> {
         static ROLES: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
         let _one_at_a_time = ROLES.lock().await;
-        self.sql.batch_execute(ROLES_SQL).await.map_err(|e| Error::Outage(format!("{e:?}")))
+        self.sql.batch_execute(ROLES_SQL).await.map_err(|e| Error::Outage(format!("{e:?}").into()))
     }
 
     pub(crate) fn server(&self) -> Server {
@@ -110,8 +110,15 @@ impl TestEnv {
     /// Connects, checks and starts streaming, as `postrider run` does.
     pub(crate) async fn run(&self) -> Result<(Admin, SlotStream), Error> {
         let admin = self.admin().await?;
-        admin.check(&self.target, None).await?;
-        let stream = SlotStream::connect(&admin, &self.target, Duration::from_millis(200)).await?;
+        preflight::check(&admin, &self.target, None).await?;
+        let stream = SlotStream::resume(
+            &admin,
+            &self.target,
+            Duration::from_millis(200),
+            Lsn(0),
+            source::Protocol::AtCommit,
+        )
+        .await?;
         Ok((admin, stream))
     }
 
@@ -140,7 +147,7 @@ impl TestEnv {
     }
 
     pub(crate) async fn inspect(&self) -> Result<Inspection, Error> {
-        self.owner.inspect(&self.target).await
+        preflight::inspect(&self.owner, &self.target).await
     }
 
     pub(crate) async fn slot_is_free(&self) -> Result<()> {
@@ -161,17 +168,18 @@ impl TestEnv {
                 "postrider init" => self.init().await?,
                 "postrider slot adopt --yes" => {
                     let admin = self.admin().await?;
-                    let inspection = admin.inspect(&self.target).await?;
-                    let continuity = admin.assess_slot(&self.target, &inspection).await?;
-                    assert!(admin.adopt_slot(&self.target, &inspection, continuity).await?);
+                    let inspection = preflight::inspect(&admin, &self.target).await?;
+                    let continuity = source::assess_slot(&admin, &self.target, &inspection).await?;
+                    assert!(source::adopt_slot(&admin, &self.target, &inspection, continuity).await?);
                 }
                 "postrider slot create" => {
-                    self.admin().await?.slot_create(&self.target, INIT, &mut |_: Progress| {}).await?;
+                    setup::slot_create(&self.admin().await?, &self.target, INIT, &mut |_: Progress| {})
+                        .await?;
                 }
                 // These tests have no relay to backfill with, and the conflicting slot is their own, so just
                 // replace it.
                 line if line == "postrider recover" || line.starts_with("postrider --set postgres.slot=") => {
-                    self.admin().await?.slot_drop(self.target.slot()).await?;
+                    setup::slot_drop(&self.admin().await?, self.target.slot()).await?;
                     self.init().await?;
                 }
                 line if line.starts_with("set postgres.slot = ") => {}
@@ -239,10 +247,12 @@ pub(crate) fn watermark(lsn: Lsn) -> Watermark {
     let settings = Settings {
         mapping: MappingSettings::default(),
         lanes: 1,
+        extra_lanes: 0,
         window_events: 1,
         events_per_key: 1,
         in_flight_events: 1,
         in_flight_bytes: 1,
+        spill_bytes: 0,
         events_per_second: 0,
         slot: "postrider".to_owned(),
         backoff: Backoff { first: Duration::from_secs(1), max: Duration::from_secs(1), jitter: 0.0 },
@@ -250,11 +260,13 @@ pub(crate) fn watermark(lsn: Lsn) -> Watermark {
         scope: QuarantineScope::Key,
         unrouted: Unrouted::Key,
         burst_events: 1,
+        auto_retry: false,
         retention: None,
         report_every: Duration::from_secs(1),
+        tracing: false,
         seed: 0,
     };
-    let mut relay = Relay::with_options(settings, &Options::default());
+    let mut relay = Relay::new(settings);
     let mut now = Now { mono: Duration::ZERO, unix_us: 0 };
     relay.on_session_start(now);
     relay

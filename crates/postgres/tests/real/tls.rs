@@ -31,6 +31,7 @@ async fn every_mode_that_encrypts_streams() -> Result<()> {
         ("127.0.0.1", format!("sslmode=verify-full&sslrootcert={authority}")),
         ("elsewhere.example", format!("sslmode=verify-ca&hostaddr=127.0.0.1&sslrootcert={authority}")),
         ("localhost", format!("sslmode=require&sslrootcert={authority}")),
+        ("localhost", format!("sslrootcert={authority}")),
         ("localhost", "sslmode=require".to_owned()),
         ("localhost", "sslmode=prefer".to_owned()),
         ("localhost", "sslmode=allow".to_owned()),
@@ -74,10 +75,11 @@ async fn an_untrusted_certificate_is_rejected() -> Result<()> {
         ("localhost", format!("sslmode=verify-full&sslrootcert={other}")),
         ("localhost", format!("sslmode=verify-ca&sslrootcert={other}")),
         ("localhost", format!("sslmode=require&sslrootcert={other}")),
+        ("localhost", format!("sslrootcert={other}")),
     ] {
         with(&mut env, host, &query);
         match env.run().await {
-            Err(Error::Outage(why)) => assert!(why.contains("certificate"), "{why}"),
+            Err(Error::Outage(why)) => assert!(why.message.contains("certificate"), "{why}"),
             Err(e) => panic!("{query}: {e}"),
             Ok(_) => panic!("{query}: connected"),
         }
@@ -95,8 +97,26 @@ async fn the_wrong_name_is_refused_by_verify_full_only() -> Result<()> {
         &format!("hostaddr=127.0.0.1&sslmode=verify-full&sslrootcert={authority}"),
     );
     match env.run().await {
-        Err(Error::Outage(why)) => assert!(why.contains("elsewhere.example"), "{why}"),
+        Err(Error::Outage(why)) => assert!(why.message.contains("elsewhere.example"), "{why}"),
         other => panic!("{:?}", other.map(drop)),
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_root_certificate_alone_requires_encryption_and_the_right_name() -> Result<()> {
+    let (server, mut encrypted) = encrypted_only("root_alone").await?;
+    let authority = server.certificates().expect("it was started with TLS").authority().display().to_string();
+    let mut plain = TestEnv::ready("root_alone_plain").await?;
+    for (env, way_out) in [(&mut encrypted, "sslmode=verify-ca"), (&mut plain, "sslmode=disable")] {
+        let query = format!("hostaddr=127.0.0.1&sslrootcert={authority}");
+        with(env, "elsewhere.example", &query);
+        match env.run().await {
+            Err(Error::Outage(why)) => assert!(why.message.contains(way_out), "{why}"),
+            other => panic!("{:?}", other.map(drop)),
+        }
+        with(env, "elsewhere.example", &format!("{query}&{way_out}"));
+        env.run().await?;
     }
     Ok(())
 }
@@ -111,7 +131,7 @@ async fn encryption_required_by_either_side_is_enforced() -> Result<()> {
     let mut env = TestEnv::ready("never_encrypted").await?;
     with(&mut env, "localhost", "sslmode=require");
     match env.run().await {
-        Err(Error::Outage(why)) => assert!(why.contains("does not offer TLS"), "{why}"),
+        Err(Error::Outage(why)) => assert!(why.message.contains("does not offer TLS"), "{why}"),
         other => panic!("{:?}", other.map(drop)),
     }
     with(&mut env, "localhost", "sslmode=prefer");

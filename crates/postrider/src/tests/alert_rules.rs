@@ -3,8 +3,9 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
+use postrider_service::metrics::METRICS;
+
 use super::pages;
-use crate::metrics::METRICS;
 
 /// The location of the runbook in the Debian package.
 const RUNBOOK: &str = "file:///usr/share/doc/postrider/docs/runbook.md#";

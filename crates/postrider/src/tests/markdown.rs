@@ -3,10 +3,10 @@
 use std::path::{Path, PathBuf};
 
 use clap::Parser as _;
+use postrider_operator::cli::Cli;
 use pulldown_cmark::{Event, Options, Parser, Tag, TagEnd};
 
 use super::pages;
-use crate::cli::Cli;
 
 #[derive(Default)]
 struct Page {

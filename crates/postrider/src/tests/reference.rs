@@ -1,17 +1,18 @@
 //! Generates the reference tables in `docs/` from the code, and checks that the committed pages are current.
 
 use clap::{Arg, Command, CommandFactory as _};
+use postrider_operator::cli::Cli;
+use postrider_operator::commands;
 use postrider_relay::OutcomeKind;
+use postrider_service::config;
+use postrider_service::health::{
+    Health, HealthState, LimitingAggregate, Paused, Pending, Source, Unacknowledged, sample,
+};
+use postrider_service::http::status::Status;
+use postrider_service::metrics::{Kind, METRICS};
 use serde_json::Value;
 
 use super::pages;
-use crate::cli::Cli;
-use crate::health::{
-    Health, HealthState, LimitingAggregate, Paused, Pending, Source, Unacknowledged, sample,
-};
-use crate::http::status::Status;
-use crate::metrics::{Kind, METRICS};
-use crate::{commands, config};
 
 const BEGIN: &str = "<!-- begin generated -->\n";
 const END: &str = "<!-- end generated -->\n";
@@ -204,9 +205,6 @@ fn status_keys() -> Vec<String> {
     let status = serde_json::to_value(Status::new("postrider", &state)).expect("serialise the status");
     let mut keys = Vec::new();
     add("", &status, &mut keys);
-    // `owed` is documented once, as a copy of `outstanding`.
-    keys.retain(|key| !key.starts_with("owed."));
-    keys.push("owed".to_owned());
     keys.sort();
     keys
 }

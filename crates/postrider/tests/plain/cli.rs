@@ -39,6 +39,24 @@ fn usage_errors_exit_with_2() {
 }
 
 #[test]
+fn the_flag_and_the_environment_decide_on_colour() {
+    let closed = TcpListener::bind("127.0.0.1:0").and_then(|listener| listener.local_addr()).expect("a port");
+    let status = format!("status --set postgres.url=postgres://app@{closed}/shop --set http.listen={closed}");
+    for (variables, color, expected) in [
+        (&[][..], "auto", false),
+        (&[("CLICOLOR_FORCE", "1")], "auto", true),
+        (&[("CLICOLOR_FORCE", "0")], "auto", false),
+        (&[("CLICOLOR_FORCE", "1"), ("NO_COLOR", "1")], "auto", false),
+        (&[("CLICOLOR_FORCE", "1"), ("NO_COLOR", "")], "auto", true),
+        (&[("NO_COLOR", "1")], "always", true),
+        (&[("CLICOLOR_FORCE", "1")], "never", false),
+    ] {
+        let output = postrider(variables, &format!("{status} --color {color}"));
+        assert_eq!(output.stdout.contains(&0x1b), expected, "{variables:?} {color}: {output:?}");
+    }
+}
+
+#[test]
 fn quarantine_commands_validate_their_filters() {
     for verb in ["retry", "discard", "discard --yes"] {
         let names = ["--id", "--aggregate", "--reason", "--older-than", "--position", "--all"];
@@ -130,11 +148,10 @@ fn port_in_use_exits_with_2() {
 #[test]
 fn example_configuration_matches_the_defaults() {
     let example = postrider(&[], "config --example").stdout;
-    let path = std::env::temp_dir().join(format!("postrider-example-{}.toml", std::process::id()));
+    let path = tempfile::NamedTempFile::new().expect("create a file").into_temp_path();
     std::fs::write(&path, &example).expect("write the example");
     let file = path.to_str().expect("UTF-8");
     let from_file = postrider(&[("POSTRIDER_CONFIG", file)], "config");
-    std::fs::remove_file(&path).expect("remove the example");
     let values = |stdout: &[u8]| -> Vec<String> {
         let text = String::from_utf8_lossy(stdout).into_owned();
         text.lines().map(|line| line.split("  #").next().unwrap_or_default().to_owned()).collect()
@@ -254,7 +271,10 @@ fn relay_without_servers_is_live_but_not_ready_and_exits_on_sigterm() {
     });
     let address = address.expect("the log contains the HTTP address");
     assert!(fetch(&address, "/livez").starts_with("HTTP/1.0 200 "));
-    check(&[("POSTRIDER_HTTP_LISTEN", &address)], "status --live", 0, &[]);
+    // A proxy that never answers. Requests must bypass it, because they can carry the token.
+    let proxy = TcpListener::bind("127.0.0.1:0").expect("a port");
+    let proxy_url = format!("http://{}", proxy.local_addr().expect("an address"));
+    check(&[("POSTRIDER_HTTP_LISTEN", &address), ("HTTP_PROXY", &proxy_url)], "status --live", 0, &[]);
     check(
         &[("POSTRIDER_HTTP_LISTEN", CLOSED_PORT)],
         "status --live",

@@ -248,7 +248,7 @@ mod tests {
     const FRAME_MAX: usize = 131_072;
 
     fn message(body: usize) -> Message {
-        let draft = StoredMessage {
+        let stored = StoredMessage {
             exchange: Some("postrider".into()),
             routing_key: Some("order.placed".into()),
             message_id: Some("E-1".into()),
@@ -266,7 +266,7 @@ mod tests {
             ..StoredMessage::default()
         };
         let position = Position { commit_lsn: Lsn(0x16B_3748), index: 3 };
-        draft.complete(position, body).expect("the message is valid")
+        stored.complete(position, body).expect("the message is valid")
     }
 
     #[test]

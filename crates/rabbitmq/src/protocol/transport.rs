@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use futures_util::TryFutureExt as _;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
-use postrider_credentials::internal::{Keepalive, advice_for, limit_unsent_bytes};
+use postrider_credentials::{Keepalive, advice_for, limit_unsent_bytes};
 use rustls::ClientConfig;
 use rustls_pki_types::ServerName;
 use tokio::net::TcpStream;

@@ -50,8 +50,8 @@ pub(crate) struct Channels {
     written: u64,
     /// When a channel was last replaced because its whole window was nacked.
     reopened_at: Duration,
-    /// Windows that wait for a lane, each with its predecessor.
-    waiting: VecDeque<(Window, Option<WindowId>)>,
+    /// Windows that wait for a lane.
+    waiting: VecDeque<Window>,
     /// The last windows of the channels that most recently became free. Their successors can use any channel.
     finished: VecDeque<WindowId>,
     /// Channels whose window is only partly encoded.
@@ -104,8 +104,8 @@ impl Channels {
     }
 
     /// Queues a window for the next free lane, or for the channel of its predecessor.
-    pub(crate) fn publish(&mut self, window: Window, predecessor: Option<WindowId>) {
-        self.waiting.push_back((window, predecessor));
+    pub(crate) fn publish(&mut self, window: Window) {
+        self.waiting.push_back(window);
     }
 
     /// Takes the next publish result.
@@ -131,15 +131,15 @@ impl Channels {
 
     /// Gives each waiting window a channel, in order, until none is free.
     fn assign(&mut self, now: Duration) {
-        while let Some((window, predecessor)) = self.waiting.pop_front() {
-            if let Some(predecessor) = predecessor.filter(|id| !self.finished.contains(id)) {
+        while let Some(window) = self.waiting.pop_front() {
+            if let Some(predecessor) = window.predecessor.filter(|id| !self.finished.contains(id)) {
                 self.append(now, window, predecessor);
             } else if let Some(number) = self.free.pop() {
                 let channel = self.by_number.get_mut(&number).expect("a free lane has its channel");
                 channel.state = State::InFlight(Pipeline::new(window, channel.next_tag, now));
                 self.writing.push_back(number);
             } else {
-                self.waiting.push_front((window, None));
+                self.waiting.push_front(window);
                 return;
             }
         }
@@ -170,7 +170,7 @@ impl Channels {
         if self.waiting.is_empty() {
             return;
         }
-        let needed = self.waiting.iter().filter(|(_, predecessor)| predecessor.is_none()).count();
+        let needed = self.waiting.iter().filter(|window| window.predecessor.is_none()).count();
         for _ in 0..needed.saturating_sub(self.opening() + self.without_channel).min(self.extra) {
             (self.lanes, self.extra) = (self.lanes + 1, self.extra - 1);
             self.channel_lost(now);

@@ -1,6 +1,6 @@
 //! The events that a publisher reports to its caller.
 
-use postrider_relay::{Broker, BrokerLimits, PublishResult, Window, WindowId};
+use postrider_relay::{Broker, BrokerLimits, PublishResult, Window};
 
 use crate::outage::Outage;
 
@@ -54,7 +54,6 @@ pub(crate) struct SessionNumber(pub(crate) u64);
 pub(crate) struct SessionWindow {
     pub(crate) session: SessionNumber,
     pub(crate) window: Window,
-    pub(crate) predecessor: Option<WindowId>,
 }
 
 /// An event, and the session it belongs to.

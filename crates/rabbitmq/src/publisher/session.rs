@@ -137,9 +137,9 @@ impl<'a> Session<'a> {
 
     /// Queues a window, unless it was built for an earlier connection. The relay has already rescheduled
     /// those.
-    fn enqueue(&mut self, SessionWindow { session, window, predecessor }: SessionWindow) {
+    fn enqueue(&mut self, SessionWindow { session, window }: SessionWindow) {
         if session == self.number {
-            self.channels.publish(window, predecessor);
+            self.channels.publish(window);
         }
     }
 

@@ -44,7 +44,7 @@ pub(crate) struct UnconfirmedBatch {
 
 impl UnconfirmedBatch {
     pub(crate) fn new(window: Window, first_tag: u64, now: Duration) -> Self {
-        let Window { id, messages } = window;
+        let Window { id, messages, .. } = window;
         let (count, published_at) = (messages.len(), Instant::now());
         Self {
             window: id,
@@ -178,7 +178,7 @@ pub(crate) mod tests {
 
     /// Builds a window whose messages belong to one transaction.
     pub(crate) fn window(id: u64, commit_lsn: u64, messages: u32) -> Window {
-        let draft = StoredMessage {
+        let stored = StoredMessage {
             exchange: Some("x".into()),
             routing_key: Some("k".into()),
             message_id: Some("1".into()),
@@ -187,9 +187,9 @@ pub(crate) mod tests {
             body: Some(vec![b'b'; 10].into()),
             ..StoredMessage::default()
         };
-        let message = |index| draft.clone().complete(Position { commit_lsn: Lsn(commit_lsn), index }, 10);
+        let message = |index| stored.clone().complete(Position { commit_lsn: Lsn(commit_lsn), index }, 10);
         let messages = (0..messages).map(|index| message(index).expect("the message is valid")).collect();
-        Window { id: WindowId(id), messages }
+        Window { id: WindowId(id), messages, predecessor: None }
     }
 
     /// Replies: `a` acks and `n` nacks one message, `A` acks all up to it, `r` returns it, and `?` returns a

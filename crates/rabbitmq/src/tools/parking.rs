@@ -89,20 +89,17 @@ impl ParkingQueue {
     }
 
     /// Whether it is a quorum queue.
-    #[doc(hidden)]
     pub fn is_quorum(&self) -> bool {
         self.quorum
     }
 
     /// How many of the messages that `next` has returned were neither sent back nor discarded.
-    #[doc(hidden)]
     pub fn kept(&self) -> usize {
         self.reader.held().filter(|message| message.tag() <= self.cursor).count()
     }
 
     /// Reads up to `count` messages beyond the limit. Those that were read before and are still in the queue stay
     /// hidden, so they are not returned again.
-    #[doc(hidden)]
     pub async fn read_more(&mut self, count: u16) -> Result<(), ParkingError> {
         self.reader.cancel().await?;
         // Earlier acknowledgements may have caused further deliveries already.

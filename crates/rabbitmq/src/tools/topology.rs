@@ -9,7 +9,7 @@ mod plan;
 use lapin::ExchangeKind;
 use lapin::options::{ExchangeBindOptions, ExchangeDeclareOptions, QueueBindOptions, QueueDeclareOptions};
 use lapin::types::{FieldTable, ShortString};
-use postrider_relay::internal::{Quotes, ShellCommand};
+use postrider_relay::{Quotes, ShellCommand};
 use tokio::time::timeout;
 
 use super::connection::LapinConnection;

@@ -88,8 +88,8 @@ async fn a_window_keeps_its_order() -> Result<()> {
     ready(&mut publisher).await?;
     // Some bodies exceed the frame size and the write buffer.
     let large = |number| {
-        message_with(number, scope.name(), &format!("{queue}.x"), |draft| {
-            draft.body = Some(vec![b'x'; 1000 * (number as usize % 300)].into());
+        message_with(number, scope.name(), &format!("{queue}.x"), |stored| {
+            stored.body = Some(vec![b'x'; 1000 * (number as usize % 300)].into());
         })
     };
     publisher.publish(window(1, (0..300).map(large)));
@@ -191,9 +191,9 @@ async fn properties_and_headers_arrive_with_their_types() -> Result<()> {
     client.queue(scope.name(), &queue, &[]).await?;
     let mut publisher = Publisher::start(settings(&scope.amqp_url(), scope.name())?);
     ready(&mut publisher).await?;
-    let sent = message_with(8, scope.name(), &format!("{queue}.placed"), |draft| {
-        draft.correlation_id = Some("c-1".into());
-        draft.headers = vec![
+    let sent = message_with(8, scope.name(), &format!("{queue}.placed"), |stored| {
+        stored.correlation_id = Some("c-1".into());
+        stored.headers = vec![
             ("text".into(), HeaderValue::Text("t".into())),
             ("bool".into(), HeaderValue::Bool(true)),
             ("int".into(), HeaderValue::Int(-1)),

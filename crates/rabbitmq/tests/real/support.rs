@@ -73,7 +73,7 @@ pub(crate) fn message_with(
     routing_key: &str,
     change: impl FnOnce(&mut StoredMessage),
 ) -> Message {
-    let mut draft = StoredMessage {
+    let mut stored = StoredMessage {
         exchange: Some(exchange.into()),
         routing_key: Some(routing_key.into()),
         message_id: Some(number.to_string().into()),
@@ -83,13 +83,13 @@ pub(crate) fn message_with(
         body: Some(Bytes::from(format!("{{\"number\":{number}}}"))),
         ..StoredMessage::default()
     };
-    change(&mut draft);
+    change(&mut stored);
     let position = Position { commit_lsn: Lsn(0x1_0000_0000 + u64::from(number / 7)), index: number % 7 };
-    draft.complete(position, usize::MAX).expect("the message is valid")
+    stored.complete(position, usize::MAX).expect("the message is valid")
 }
 
 pub(crate) fn window(id: u64, messages: impl IntoIterator<Item = Message>) -> Window {
-    Window { id: WindowId(id), messages: messages.into_iter().collect() }
+    Window { id: WindowId(id), messages: messages.into_iter().collect(), predecessor: None }
 }
 
 /// A separate connection for declaring and reading queues.

@@ -12,6 +12,9 @@ pub struct Settings {
     pub mapping: mapping::Settings,
     /// The maximum number of windows in flight, not counting extra lanes.
     pub lanes: usize,
+    /// The number of windows in flight beyond [`Self::lanes`]. They are used only while the round trip to the broker
+    /// would otherwise limit throughput or delay new events.
+    pub extra_lanes: usize,
     /// The maximum number of events per window.
     pub window_events: usize,
     /// The maximum number of events in flight per aggregate. Above 1, a rejected event can be overtaken.
@@ -20,6 +23,8 @@ pub struct Settings {
     pub in_flight_events: usize,
     /// Reading pauses once outstanding events use this many bytes. The last event may exceed it.
     pub in_flight_bytes: usize,
+    /// The size up to which waiting events may be stored in the quarantine table, or 0 for none.
+    pub spill_bytes: u64,
     /// The maximum publishing rate, or 0 for no limit.
     pub events_per_second: u32,
     /// The slot's name. Requests for other slots are ignored.
@@ -34,36 +39,16 @@ pub struct Settings {
     pub unrouted: Unrouted,
     /// The relay holds after this many consecutive undeliverable events. 0 disables the limit.
     pub burst_events: u32,
+    /// Retry events that were quarantined because of their route, without an operator.
+    pub auto_retry: bool,
     /// How long requests and delivered or discarded quarantine rows are kept. `None` keeps them forever.
     pub retention: Option<Duration>,
     /// The longest interval between checks of the slot and the publication.
     pub report_every: Duration,
-    /// The seed of the jitter.
-    pub seed: u64,
-}
-
-/// The optional features of a relay. Start from the default and set the fields that differ.
-#[derive(Clone, Debug, Default)]
-#[non_exhaustive]
-#[expect(clippy::struct_excessive_bools, reason = "the flags are independent")]
-pub struct Options {
-    /// The size up to which waiting events may be stored in the quarantine table, or 0 for none.
-    pub spill_bytes: u64,
-    /// Retry events that were quarantined because of their route, without an operator.
-    pub auto_retry: bool,
-    /// The number of windows in flight beyond [`Settings::lanes`]. They are used only while the round trip to the
-    /// broker would otherwise limit throughput or delay new events.
-    pub extra_lanes: usize,
-    /// Let an aggregate have several windows in flight, within [`Settings::events_per_key`].
-    pub pipelining: bool,
     /// Collect the outcomes of events with a sampled trace context. The caller must take them regularly.
     pub tracing: bool,
-    /// Quarantine an event that is due later, instead of scheduling it.
-    pub refuse_scheduled: bool,
-    /// Treat replayed events like live ones. Their outcomes are not counted, and their replay cannot be cancelled.
-    pub ignore_replay_ids: bool,
-    /// With [`Unrouted::Accept`], complete an unrouted event at once instead of retrying it first.
-    pub drop_unrouted: bool,
+    /// The seed of the jitter.
+    pub seed: u64,
 }
 
 /// `quarantine.scope`.
@@ -86,6 +71,15 @@ pub enum Unrouted {
     Key,
     /// Quarantine only the event.
     Event,
-    /// Count the event and acknowledge it as if it had been delivered.
+    /// Retry the event. Then count it, and acknowledge it as if it had been delivered.
     Accept,
+    /// Like [`Self::Accept`], but without a retry.
+    Drop,
+}
+
+impl Unrouted {
+    /// Whether an unrouted event is acknowledged without being delivered or quarantined.
+    pub fn discards(self) -> bool {
+        matches!(self, Self::Accept | Self::Drop)
+    }
 }

@@ -55,7 +55,6 @@ pub struct Delivered {
 pub(crate) enum Record {
     Notice(Notice),
     Delivered(Delivered),
-    Erased(Box<EventSummary>),
 }
 
 #[derive(Debug, Default)]

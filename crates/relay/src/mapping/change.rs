@@ -1,7 +1,7 @@
 //! Classifies each change of a transaction as an event, an operator request, metadata, or something to
 //! ignore.
 
-use crate::mapping::{EventRow, Mapping, Settings};
+use crate::mapping::{EventRow, Mapping, Settings, TableRoute};
 use crate::marking::KeyColumns;
 use crate::outbox::{
     Command, Decision, Described, FollowedTable, OperatorRequest, Relation, RelationName, Relations,
@@ -105,12 +105,12 @@ impl Ignored {
 /// Decodes and maps the changes of a replication session, in stream order.
 #[derive(Debug)]
 pub struct Mapper {
-    pub(crate) mapping: Mapping,
+    mapping: Mapping,
     relations: Relations,
 }
 
 impl Mapper {
-    /// Creates a mapper that knows no relations yet. It refuses rows that are due later.
+    /// Creates a mapper that knows no relations yet.
     pub fn new(settings: Settings) -> Mapper {
         Mapper { mapping: Mapping::new(settings), relations: Relations::default() }
     }
@@ -131,12 +131,13 @@ impl Mapper {
     }
 
     /// Forgets all relations. The server describes them again in each session.
-    pub fn reset(&mut self) {
+    pub(crate) fn reset(&mut self) {
         self.relations.reset();
     }
 
     /// See [`crate::Relay::follow_tables`].
-    pub(crate) fn follow_tables(&mut self, tables: Vec<FollowedTable>) {
+    pub(crate) fn follow_tables(&mut self, tables: Vec<FollowedTable>, routes: &[TableRoute]) {
+        self.mapping.follow_routes(routes);
         self.relations.followed = tables;
     }
 
@@ -146,21 +147,13 @@ impl Mapper {
     }
 
     /// Sets the prefix of generated message ids.
-    pub fn set_server_identity(&mut self, system_identifier: &str, timeline: u32) {
+    pub(crate) fn set_server_identity(&mut self, system_identifier: &str, timeline: u32) {
         self.mapping.set_server_identity(system_identifier, timeline);
     }
 
     /// Maps a transactional [`crate::Frame::Message`]. Returns `None` if its prefix is not the configured one.
     pub(crate) fn map_message(&self, prefix: &[u8], content: &[u8], position: Position) -> Option<EventRow> {
         self.mapping.is_event(prefix).then(|| self.mapping.map_message(content, position))
-    }
-}
-
-#[doc(hidden)]
-impl Mapper {
-    /// Maps rows that are due later like any other, instead of refusing them. See [`EventRow::due_us`].
-    pub fn accept_scheduled_rows(&mut self) {
-        self.mapping.schedules = true;
     }
 
     /// Sets [`EventRow::row_key`] for the rows of these tables. Other tables keep their keys.
@@ -263,14 +256,14 @@ mod tests {
         let mut mapper =
             Mapper::new(Settings { exchange: "{table}".parse().unwrap(), ..Settings::default() });
         let name = RelationName::new("public", "events");
-        mapper.follow_tables(vec![FollowedTable { oid: 7, name, until: Some(Lsn(2)) }]);
+        mapper.follow_tables(vec![FollowedTable { oid: 7, name, until: Some(Lsn(2)) }], &[]);
         mapper.reset();
         assert_eq!(mapper.map_change(RENAMED, POSITION), Ok(Item::Description));
         // The row lacks the required columns, so it is an unmappable event.
         let Ok(Item::Event(EventRow { result: Err(row), .. })) = mapper.map_change(INSERT, POSITION) else {
             panic!("the row was skipped")
         };
-        assert_eq!(row.draft.exchange.as_deref(), Some("events"));
+        assert_eq!(row.message.exchange.as_deref(), Some("events"));
         let later = Position { commit_lsn: Lsn(2), index: 0 };
         assert!(matches!(mapper.map_change(INSERT, later), Ok(Item::SkippedTable(_))));
     }

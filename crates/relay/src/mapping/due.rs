@@ -83,8 +83,6 @@ impl Mapping {
         let is_immediate = Some(due_us) <= occurred_us && due_us <= written_us.saturating_add(CLOCK_SKEW_US);
         if due_us <= written_us || is_immediate || (has_seq && due_us <= self.committed_us) {
             Ok(None)
-        } else if !self.schedules {
-            refuse("schedules the event for later")
         } else if has_seq {
             refuse("schedules an event that has an aggregate_seq, for which an inbox would wait")
         } else {
@@ -150,7 +148,6 @@ mod tests {
     /// Maps a row of `table` that is committed 100 s after the epoch, and returns its due time.
     fn due(table: &str, columns: &[(&str, &str)], is_copy: bool) -> Result<Option<i64>, Reason> {
         let mut mapping = Mapping::new(Settings::default());
-        mapping.schedules = true;
         mapping.set_commit_time(100 * SECOND_US);
         let names = columns.iter().map(|(name, _)| (*name, 25));
         let layout = mapping.layout(RelationName::new("postrider", table), names);
@@ -205,8 +202,7 @@ mod tests {
 
     #[test]
     fn a_logical_message_can_have_a_due_time() {
-        let mut mapping = Mapping::new(Settings::default());
-        mapping.schedules = true;
+        let mapping = Mapping::new(Settings::default());
         let content =
             br#"{"aggregate_type": "a", "aggregate_id": "1", "event_type": "e", "due_at": "infinity"}"#;
         assert_eq!(mapping.map_message(content, crate::Position::default()).due_us, Some(i64::MAX));

@@ -172,7 +172,7 @@ mod tests {
             .result
             .unwrap_err();
         assert_eq!(refused.reason, Reason::BadValue);
-        let names: Vec<_> = refused.draft.headers.iter().map(|(name, _)| &**name).collect();
+        let names: Vec<_> = refused.message.headers.iter().map(|(name, _)| &**name).collect();
         assert_eq!(names, ["aggregate_type", "aggregate_id", "x-x"]);
     }
 

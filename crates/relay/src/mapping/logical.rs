@@ -31,9 +31,9 @@ impl Mapping {
             Ok(fields) => fields,
             Err(why) => {
                 let body = Some(Bytes::copy_from_slice(content));
-                let draft = Box::new(StoredMessage { body, ..StoredMessage::default() });
+                let message = Box::new(StoredMessage { body, ..StoredMessage::default() });
                 let detail = format!("the logical message {why}");
-                return UnmappableRow { draft, ..UnmappableRow::new(Reason::BadValue, detail) }.into();
+                return UnmappableRow { message, ..UnmappableRow::new(Reason::BadValue, detail) }.into();
             }
         };
         let columns = &self.settings.columns;

@@ -14,13 +14,13 @@ const ROUTING_KEY: &str = "postrider_routing_key";
 
 /// The request that a replayed event comes from.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ReplayOrigin {
+pub(crate) struct ReplayOrigin {
     /// The slot whose relay should publish the event.
-    pub slot: String,
+    pub(crate) slot: String,
     /// The replay's id, if its command has registered one.
-    pub id: Option<i64>,
+    pub(crate) id: Option<i64>,
     /// The event goes to another exchange or to one queue.
-    pub is_redirected: bool,
+    pub(crate) is_redirected: bool,
 }
 
 /// Where a replay sends its events instead of their own routes.
@@ -88,7 +88,7 @@ impl Mapping {
             let exchange = redirect.exchange.map_or_else(|| Arc::clone(&message.exchange), Arc::from);
             let routing_key = redirect.queue.unwrap_or(message.routing_key());
             message.with(exchange, routing_key, headers.as_bytes()).map_err(|(reason, detail)| {
-                UnmappableRow { draft: Box::new((&message).into()), ..UnmappableRow::new(reason, detail) }
+                UnmappableRow { message: Box::new((&message).into()), ..UnmappableRow::new(reason, detail) }
             })
         });
         labeled.map_err(|row| self.label_unmappable(row, redirect))
@@ -97,18 +97,20 @@ impl Mapping {
     /// Adds the replay header and the redirection to the message that the quarantine stores. The
     /// `replay` command uses the header to find that message.
     fn label_unmappable(&self, mut row: UnmappableRow, redirect: Redirect<'_>) -> UnmappableRow {
-        row.draft.headers.push((REPLAY.into(), self.properties.flag().owned()));
+        row.message.headers.push((REPLAY.into(), self.properties.flag().owned()));
         if redirect.queue.is_some() {
-            let route =
-                [(EXCHANGE, row.draft.exchange.as_deref()), (ROUTING_KEY, row.draft.routing_key.as_deref())];
+            let route = [
+                (EXCHANGE, row.message.exchange.as_deref()),
+                (ROUTING_KEY, row.message.routing_key.as_deref()),
+            ];
             let headers = route.map(|(name, value)| Some((name.into(), HeaderValue::Text(value?.into()))));
-            row.draft.headers.extend(headers.into_iter().flatten());
+            row.message.headers.extend(headers.into_iter().flatten());
         }
         if let Some(exchange) = redirect.exchange {
-            row.draft.exchange = Some(exchange.into());
+            row.message.exchange = Some(exchange.into());
         }
         if let Some(queue) = redirect.queue {
-            row.draft.routing_key = Some(queue.into());
+            row.message.routing_key = Some(queue.into());
         }
         row
     }
@@ -159,13 +161,13 @@ mod tests {
             .unwrap()
             .message;
         let invalid = format!(r#"{KEY}, ["payload", 114, "{{}}"], ["headers", 114, "[]"]"#);
-        let draft = replay(Settings::default(), &invalid, to_queue).unwrap_err().draft;
+        let stored = replay(Settings::default(), &invalid, to_queue).unwrap_err().message;
         for (name, value) in [(EXCHANGE, "postrider"), (ROUTING_KEY, "order.placed")] {
             assert!(
                 message.headers().any(|header| header == (name, HeaderValue::Text(value))),
                 "{message:?}"
             );
-            assert!(draft.headers.contains(&(name.into(), HeaderValue::Text(value.into()))), "{draft:?}");
+            assert!(stored.headers.contains(&(name.into(), HeaderValue::Text(value.into()))), "{stored:?}");
         }
     }
 
@@ -175,7 +177,7 @@ mod tests {
     }
 
     fn is_marked(row: &UnmappableRow) -> bool {
-        row.draft.headers.iter().any(|(name, _)| &**name == REPLAY)
+        row.message.headers.iter().any(|(name, _)| &**name == REPLAY)
     }
 
     #[test]
@@ -193,7 +195,7 @@ mod tests {
             [(KEY, "audit", Reason::MissingColumn), (&complete, &"x".repeat(256), Reason::ShortString)]
         {
             let row = replay(with_extra_route(), columns, &format!("{exchange:?}")).unwrap_err();
-            assert_eq!((row.reason, row.draft.exchange.as_deref()), (reason, Some(exchange)));
+            assert_eq!((row.reason, row.message.exchange.as_deref()), (reason, Some(exchange)));
             assert!(is_marked(&row) && row.further.is_empty(), "{row:?}");
             assert_eq!(row.aggregate.unwrap().parts(), (&*format!("{exchange}:order"), "42"));
         }

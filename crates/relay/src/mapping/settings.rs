@@ -144,7 +144,6 @@ impl Settings {
     }
 
     /// The columns that are read if a table has them.
-    #[doc(hidden)]
     pub fn mapped_columns(&self) -> impl Iterator<Item = &str> {
         let roles = Role::ALL.into_iter().map(|role| &*self.columns.get(role).column);
         roles.chain(self.extras.iter().map(|extra| &*extra.column)).flat_map(columns_of)

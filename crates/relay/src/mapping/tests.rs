@@ -108,7 +108,7 @@ fn the_quarantine_gets_the_row_id_when_a_template_changes_the_message_id() {
             .result
     };
     let valid = StoredMessage::from(&map(Value::Null).unwrap().message);
-    let unmappable = *map(Value::Text(b"not a number")).unwrap_err().draft;
+    let unmappable = *map(Value::Text(b"not a number")).unwrap_err().message;
     for stored in [valid, unmappable] {
         assert_eq!((stored.message_id.as_deref(), stored.outbox_id()), (Some("postrider/1"), Some("1")));
         let retried = stored.complete(POSITION, 0).unwrap();
@@ -150,7 +150,7 @@ fn reply_to_and_content_encoding_are_optional_short_strings() {
         for (value, reason) in [(too_long.as_bytes(), Reason::ShortString), (b"\xff", Reason::BadValue)] {
             let refused = map(Some(entry), Value::Text(value)).unwrap_err();
             assert_eq!(refused.reason, reason);
-            assert!(refused.draft.complete(POSITION, 0).is_err(), "a retry must not drop the property");
+            assert!(refused.message.complete(POSITION, 0).is_err(), "a retry must not drop the property");
         }
     }
 }
@@ -180,7 +180,7 @@ fn large_json_columns_are_not_multiplied_in_memory() {
         // A rejected column is copied once, into a buffer of twice its size that is then shrunk.
         let limit = if error.is_some() { 7 * json.len() / 2 } else { 64 << 10 };
         assert!(used.bytes_max < limit as u64, "{extra}: {} bytes for {}", used.bytes_max, json.len());
-        assert!(error.is_none_or(|error| error.draft.row.is_some_and(|row| row.len() > json.len())));
+        assert!(error.is_none_or(|error| error.message.row.is_some_and(|row| row.len() > json.len())));
     }
 }
 
@@ -211,7 +211,7 @@ fn a_traceparent_header_counts_if_the_column_has_no_value() {
         assert_eq!(StoredMessage::from(&mapped.message).complete(POSITION, 1).unwrap(), mapped.message);
     }
     let refused = with_trace_header(&format!("{TRACE:?}"), r#", "event_version": "x""#).unwrap_err();
-    let retried = refused.draft.complete(POSITION, 1).unwrap();
+    let retried = refused.message.complete(POSITION, 1).unwrap();
     assert_eq!(trace_headers(&retried), [HeaderValue::Text(TRACE)]);
 }
 

@@ -110,7 +110,7 @@ mod tests {
             delivery in any::<(Option<u8>, Option<u32>)>(),
             headers in proptest::collection::vec(("[a-zé]{0,100}", value()), 0..5),
         ) {
-            let draft = StoredMessage {
+            let stored = StoredMessage {
                 exchange: Some("e".into()),
                 routing_key: Some("r".into()),
                 message_id: Some(texts[0].clone().into()),
@@ -122,7 +122,7 @@ mod tests {
                 body: Some(Bytes::from_static(b"body")),
                 ..StoredMessage::default()
             };
-            let mut message = draft.complete(Position { commit_lsn: Lsn(commit_lsn), index }, 4).unwrap();
+            let mut message = stored.complete(Position { commit_lsn: Lsn(commit_lsn), index }, 4).unwrap();
             (message.priority, message.expiration_ms) = delivery;
             prop_assert_eq!(message.header_frame_bytes(), frame(&message).len());
         }

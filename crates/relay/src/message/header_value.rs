@@ -18,7 +18,7 @@ pub enum HeaderValue<T = Box<str>> {
 
 impl HeaderValue {
     /// Borrows the text, if any.
-    pub fn borrowed(&self) -> HeaderValue<&str> {
+    pub(crate) fn borrowed(&self) -> HeaderValue<&str> {
         match self {
             HeaderValue::Text(text) => HeaderValue::Text(text),
             HeaderValue::Bool(value) => HeaderValue::Bool(*value),

@@ -34,17 +34,17 @@ enum End {
 
 /// What an erasure needs to know about an event.
 #[derive(Clone, Copy, Debug)]
-pub struct EventIdentity<'a> {
+pub(crate) struct EventIdentity<'a> {
     /// The position of the event's commit.
-    pub commit_lsn: Lsn,
+    pub(crate) commit_lsn: Lsn,
     /// The time of that commit, in microseconds since the Unix epoch.
-    pub committed_us: i64,
+    pub(crate) committed_us: i64,
     /// The message id and the id of the outbox row.
-    pub ids: [Option<&'a str>; 2],
+    pub(crate) ids: [Option<&'a str>; 2],
     /// The event's aggregate, if it could be read.
-    pub aggregate: Option<&'a AggregateKey>,
+    pub(crate) aggregate: Option<&'a AggregateKey>,
     /// Whether a replay has made the event.
-    pub is_replay: bool,
+    pub(crate) is_replay: bool,
 }
 
 /// The member `erasure` of a request's argument.
@@ -106,12 +106,12 @@ impl Erasures {
     }
 
     /// Whether nothing is selected.
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.ids.is_empty() && self.aggregates.is_empty()
     }
 
     /// Whether the event is erased.
-    pub fn contains(&self, event: EventIdentity<'_>) -> bool {
+    pub(crate) fn contains(&self, event: EventIdentity<'_>) -> bool {
         let is_earlier = |end: Option<&End>| match end {
             Some(End::Lsn(lsn)) => event.commit_lsn < *lsn,
             Some(End::UnixUs(us)) => event.committed_us <= *us,

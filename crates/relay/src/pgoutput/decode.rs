@@ -50,8 +50,8 @@ pub(crate) struct RelationMessage<'a> {
 /// A column as its relation message describes it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Column<'a> {
-    pub(crate) name: &'a [u8],
-    pub(crate) type_id: u32,
+    pub name: &'a [u8],
+    pub type_id: u32,
 }
 
 /// A row's values in column order. Up to 16 columns need no allocation.

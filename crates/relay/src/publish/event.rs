@@ -1,7 +1,7 @@
 //! An event that has been read but not yet delivered or quarantined.
 
 use crate::ack::PendingAck;
-use crate::context::{Context, Record, Unrouted};
+use crate::context::{Context, EventSummary, Notice, Unrouted};
 use crate::mapping::{RouteResult, UnmappableRow};
 use crate::message::{AggregateHash, AggregateKey, Message, Reason, StoredMessage};
 use crate::outbox::{Erasures, EventIdentity};
@@ -114,14 +114,14 @@ impl OutstandingEvent {
     ) -> Self {
         let heap_bytes = |result: &RouteResult| match result {
             Ok(message) => message.heap_bytes(),
-            Err(row) => row.draft.memory_bytes(),
+            Err(row) => row.message.memory_bytes(),
         };
         let more_bytes = size_of_val(&*more_messages) + more_messages.iter().map(heap_bytes).sum::<usize>();
         let bytes = size_of::<Self>() + heap_bytes(&first) + more_bytes;
         let (content, failure) = match first {
             Ok(message) => (Ok(message), None),
-            Err(UnmappableRow { reason, detail, draft, .. }) => {
-                (Err(draft), Some(Box::new(DeliveryFailure::of_message(reason, detail))))
+            Err(UnmappableRow { reason, detail, message, .. }) => {
+                (Err(message), Some(Box::new(DeliveryFailure::of_message(reason, detail))))
             }
         };
         // The table does not record which rows were rejected before.
@@ -199,7 +199,7 @@ impl OutstandingEvent {
         match reason {
             Reason::ChannelClosed => self.is_redirected || self.is_backfill,
             // `accept` does not keep the event, so it must give a queue the time to appear.
-            Reason::Unrouted => self.is_backfill && unrouted != Unrouted::Accept,
+            Reason::Unrouted => self.is_backfill && !unrouted.discards(),
             _ => false,
         }
     }
@@ -265,7 +265,8 @@ impl OutstandingEvent {
     /// Lets the slot advance past the event and frees its buffer space. A row from the table affects neither.
     pub(crate) fn complete(self, cx: &mut Context) {
         if self.is_erased {
-            cx.telemetry.records.push_back(Record::Erased(Box::new(self.summary(None))));
+            let EventSummary { position, message_id, event_type, .. } = self.summary(None);
+            cx.telemetry.notify(Notice::Erased { position, message_id, event_type });
         }
         if self.was_rejected {
             cx.telemetry.stuck.on_spilled(self.position);
@@ -304,7 +305,7 @@ impl OutstandingEvent {
         };
         let further = self.more_messages.iter_mut().rev().map(|result| match result {
             Ok(message) => StoredMessage::from(&*message),
-            Err(row) => take(&mut row.draft),
+            Err(row) => take(&mut row.message),
         });
         let first = self.content.as_mut().map_or_else(|stored| take(stored), |message| (&*message).into());
         StoredMessage { further: further.collect(), ..first }

@@ -30,7 +30,7 @@ pub(super) struct Load {
 #[derive(Debug, Default)]
 pub(super) struct Lanes {
     fixed: usize,
-    pub(super) extra: usize,
+    extra: usize,
     window_events: usize,
     /// The shortest time that a window has taken on this connection.
     round_trip: Option<Duration>,
@@ -44,13 +44,13 @@ pub(super) struct Lanes {
 }
 
 impl Lanes {
-    pub(super) fn new(fixed: usize, window_events: usize) -> Self {
-        Self { fixed, window_events, ..Self::default() }
+    pub(super) fn new(fixed: usize, extra: usize, window_events: usize) -> Self {
+        Self { fixed, extra, window_events, ..Self::default() }
     }
 
     /// Forgets the measurements, because the next connection may lead to another node.
     pub(super) fn on_disconnect(&mut self) {
-        *self = Self { extra: self.extra, ..Self::new(self.fixed, self.window_events) };
+        *self = Self::new(self.fixed, self.extra, self.window_events);
     }
 
     pub(super) fn on_sent(&mut self, now: Duration) {
@@ -121,7 +121,7 @@ mod tests {
 
     /// The default lanes after a burst of 24 windows at time zero. A period lasts 70 ms.
     fn after_a_burst() -> Lanes {
-        let mut lanes = Lanes { extra: 24, ..Lanes::new(8, WINDOW) };
+        let mut lanes = Lanes::new(8, 24, WINDOW);
         confirm(&mut lanes, Duration::ZERO, 24);
         lanes
     }

@@ -9,7 +9,7 @@ use super::exchanges::{ExchangeStatus, Exchanges};
 use super::pacing::Pacing;
 use super::protocol::{Broker, BrokerLimits, Window, WindowId};
 use super::routes::{RouteStatus, Routes};
-use crate::context::{Context, Unrouted};
+use crate::context::Context;
 use crate::message::{Message, Reason};
 
 /// A window is closed once it reaches this size, because the publisher copies it into a write buffer.
@@ -73,7 +73,6 @@ impl SendRules<'_> {
         }
         // The route comes first, so that an event that has to wait never becomes the probe of its exchange.
         let unrouted = self.cx.settings.unrouted;
-        let accepts_unrouted = unrouted == Unrouted::Accept;
         match self.routes.status(message, now) {
             // A probe may never be confirmed, so it must not delay other events.
             Some(RouteStatus::Probe) if !self.class.is_alone() => Decision::SendAlone,
@@ -92,7 +91,7 @@ impl SendRules<'_> {
                 let may_park =
                     !is_holding || event.is_redirected || event.is_backfill || event.retried_row().is_some();
                 match status {
-                    RouteStatus::GivenUp(Reason::Unrouted) if accepts_unrouted => {
+                    RouteStatus::GivenUp(Reason::Unrouted) if unrouted.discards() => {
                         self.check_exchange(message)
                     }
                     RouteStatus::GivenUp(reason) if may_park => Decision::RouteGivenUp(reason),
@@ -131,57 +130,61 @@ impl Scheduler {
         if self.windows.is_connection_reserved() {
             return None;
         }
-        let (load, ready) = (self.windows.load(), self.aggregates.ready_len());
-        let available_at = self.lanes.available_at(load, ready)?;
-        if ready > 0 && now < available_at {
-            self.paced_until = Some(available_at);
-            return None;
-        }
         let is_holding = self.hold.cause().is_some();
         let conditions = Conditions { now, frame_max, withhold_open, is_holding };
-        if (self.others_first || !self.aggregates.has(SendClass::AloneOnConnection))
-            && let Some(window) = self.next_ordinary_window(cx, conditions)
-        {
-            self.others_first = false;
-            return Some(window);
-        }
-        // Wait for the other lanes, so that a closed connection identifies this event. Detached windows were
-        // written too long ago to be the cause.
-        if load.lanes > 0 || !self.aggregates.has(SendClass::AloneOnConnection) {
-            return None;
-        }
-        self.build(cx, SendClass::AloneOnConnection, conditions)
-    }
-
-    /// Builds a window that may share the connection with others.
-    fn next_ordinary_window(&mut self, cx: &mut Context, conditions: Conditions) -> Option<Window> {
-        use SendClass::{AloneOnChannel, New, Retry};
-        let lanes = cx.settings.lanes;
-        let may_retry = self.windows.retry_lanes() < (lanes / 2).max(1);
-        let may_send_new = !self.hold.blocks_new_events();
-        // `AloneOnChannel` is tried again last, because trying another class can move events into it.
-        let classes = if self.retries_first {
-            [AloneOnChannel, Retry, New, AloneOnChannel]
-        } else {
-            [New, AloneOnChannel, Retry, AloneOnChannel]
-        };
-        for class in classes {
-            let allowed = if class == New { may_send_new } else { may_retry };
-            if allowed && let Some(window) = self.build(cx, class, conditions) {
-                self.retries_first = class == New;
+        // A class that yields no window is empty afterwards, but its events may have moved to any other class.
+        loop {
+            let ready = self.aggregates.ready_len();
+            let available_at = self.lanes.available_at(self.windows.load(), ready)?;
+            if ready > 0 && now < available_at {
+                self.paced_until = Some(available_at);
+                return None;
+            }
+            if self.rate.allowance(now, 1) == 0 {
+                return None;
+            }
+            let Some(class) = self.next_class(cx.settings.lanes) else {
+                return self.next_successor(cx, conditions);
+            };
+            if let Some(window) = self.build(cx, class, conditions) {
                 return Some(window);
             }
         }
-        if may_send_new { self.next_successor(cx, conditions) } else { None }
+    }
+
+    /// The class whose turn it is, among those that have events and may send a window now.
+    fn next_class(&self, lanes: usize) -> Option<SendClass> {
+        use SendClass::{AloneOnChannel, AloneOnConnection, New, Retry};
+        let classes = if self.retries_first {
+            [AloneOnChannel, Retry, New, AloneOnConnection]
+        } else {
+            [New, AloneOnChannel, Retry, AloneOnConnection]
+        };
+        classes.into_iter().filter(|class| self.aggregates.has(*class)).find(|class| match class {
+            New => self.may_send_new(),
+            Retry | AloneOnChannel => {
+                self.may_share_connection() && self.windows.retry_lanes() < (lanes / 2).max(1)
+            }
+            // Wait for the other lanes, so that a closed connection identifies this event. Detached windows were
+            // written too long ago to be the cause.
+            AloneOnConnection => self.windows.load().lanes == 0,
+        })
+    }
+
+    fn may_share_connection(&self) -> bool {
+        self.others_first || !self.aggregates.has(SendClass::AloneOnConnection)
+    }
+
+    fn may_send_new(&self) -> bool {
+        self.may_share_connection() && !self.hold.blocks_new_events()
     }
 
     /// Continues an aggregate that is in flight and has at least a window of events queued.
     fn next_successor(&mut self, cx: &mut Context, conditions: Conditions) -> Option<Window> {
         let settings = &cx.settings;
         // With extra routes, an event returns to the queue after each of its messages.
-        let is_enabled =
-            cx.options.pipelining && settings.events_per_key > 1 && settings.mapping.further.is_empty();
-        if !is_enabled || !self.lanes.has_spare(self.windows.load()) {
+        let is_enabled = settings.events_per_key > 1 && settings.mapping.further.is_empty();
+        if !is_enabled || !self.may_send_new() || !self.lanes.has_spare(self.windows.load()) {
             return None;
         }
         let class = SendClass::New;
@@ -261,6 +264,10 @@ impl Scheduler {
         class: SendClass,
         predecessor: Option<WindowId>,
     ) -> Window {
+        if class != SendClass::AloneOnConnection {
+            self.others_first = false;
+            self.retries_first = class == SendClass::New;
+        }
         self.lanes.on_sent(now);
         self.rate.spend(items.len());
         if items.iter().flatten().any(|(_, event)| is_in_open_transaction(cx, event)) {
@@ -270,7 +277,7 @@ impl Scheduler {
         messages.extend(items.iter().flatten().filter_map(|(_, event)| event.message().cloned()));
         let bytes: usize = items.iter().flatten().map(|(_, event)| event.bytes).sum();
         let weight = items.len().max(bytes.saturating_mul(cx.settings.window_events) / WINDOW_BYTES);
-        Window { id: self.windows.insert(items, class, weight, predecessor), messages }
+        Window { id: self.windows.insert(items, class, weight, predecessor), messages, predecessor }
     }
 
     /// Reschedules an aggregate whose head could not join the window.

@@ -16,6 +16,10 @@ pub struct Window {
     /// At least one message, in publishing order. The relay keeps its own references, so dropping a window
     /// loses nothing.
     pub messages: Vec<Message>,
+    /// The window that this one must not overtake. If the caller can neither publish both on one channel nor tell
+    /// that the broker has answered all earlier ones, it must report this one as [`WindowEnd::Disconnected`] without
+    /// publishing it.
+    pub predecessor: Option<WindowId>,
 }
 
 /// The broker's responses to a window so far.

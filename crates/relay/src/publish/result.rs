@@ -212,7 +212,7 @@ impl Handler<'_> {
     }
 
     fn drops_unrouted(&self) -> bool {
-        self.cx.options.drop_unrouted && self.cx.settings.unrouted == Unrouted::Accept
+        self.cx.settings.unrouted == Unrouted::Drop
     }
 
     /// Counts and completes a returned message for which no queue is expected. Its route is not marked as failing. A replay,
@@ -291,7 +291,7 @@ impl Handler<'_> {
         if update.changed {
             self.notify_route(message, reason, give_up || (is_refused && event.is_backfill));
         }
-        if give_up && reason == Reason::Unrouted && self.cx.settings.unrouted == Unrouted::Accept {
+        if give_up && reason == Reason::Unrouted && self.cx.settings.unrouted.discards() {
             return self.accept_unrouted(id, event);
         }
         if give_up || is_refused {

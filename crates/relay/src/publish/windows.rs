@@ -74,10 +74,6 @@ impl Windows {
         id
     }
 
-    pub(super) fn predecessor(&self, id: WindowId) -> Option<WindowId> {
-        self.in_flight.get(&id)?.predecessor
-    }
-
     /// The windows that can be given a successor, oldest first, and their aggregates.
     pub(super) fn open_ended(&self) -> impl Iterator<Item = (WindowId, AggregateId)> {
         let last = self.in_flight.iter().filter(|(_, window)| !window.detached && !window.has_successor);

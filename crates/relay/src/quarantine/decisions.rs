@@ -19,9 +19,10 @@ use std::ops::Range;
 use std::time::Duration;
 
 use super::Quarantine;
-use super::task::{Refresh, Unit};
+use super::loaded::unit_of;
+use super::row::Unit;
+use super::task::Refresh;
 use super::task_queue::Item;
-use super::turns::unit_of;
 use crate::ack::PendingAck;
 use crate::context::{Context, Notice};
 use crate::message::{AggregateHash, AggregateKey};

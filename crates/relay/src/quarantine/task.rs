@@ -3,16 +3,18 @@
 //! Each [`Task`] is one transaction, and only one runs at a time. Tasks are idempotent, so a task whose commit was
 //! not observed is run again.
 
+#![expect(missing_docs, reason = "the comment of a variant describes its fields")]
+
 use std::ops::Range;
 use std::time::Duration;
 
-use super::row::{FailedRetry, NewRow, ParkedAggregate, PositionPage, RowToRetry, Scope};
-use crate::message::{AggregateHash, Reason};
+use super::row::{FailedRetry, NewRow, ParkedAggregate, PositionPage, Scope, StoredRow, Unit};
+use crate::message::AggregateHash;
 use crate::outbox::{OperatorAction, Request};
 use crate::pgoutput::Position;
 
 pub use crate::context::ReplayProgress;
-pub use crate::outbox::{Decision, Erasures, EventIdentity};
+pub use crate::outbox::{Decision, Erasures};
 
 /// Identifies one run of a task. Ids are never reused within a process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -28,10 +30,10 @@ pub enum Task {
     Positions { after: Position, positions: usize },
     /// Insert these rows, leaving existing rows unchanged. Either all of them are waiting or all have failed. Omit the
     /// erased ones, including those of an erasure that the relay has not seen yet.
-    Store(Vec<RowToStore>),
+    Store(Vec<NewRow>),
     /// Read the state of the aggregates that a decision has changed, and record that the relay has seen it.
     Refresh(Refresh),
-    /// Execute the request of a release or a schema before 0.4, on the rows that precede it and that it has not changed
+    /// Execute an unapplied request, on the rows that precede it and that it has not changed
     /// before. A row that it parks or discards is not in flight.
     Request { action: OperatorAction, request: Request, arrival: Arrival },
     /// Release rows that were parked because of their route, for one round of `quarantine.auto_retry`.
@@ -44,13 +46,13 @@ pub enum Task {
         busy_rows: Vec<Position>,
         /// The maximum number of rows.
         rows: usize,
-        /// Stop once the bodies reach this size. The first row is always read.
+        /// Stop once the rows reach this size. The first row is always read.
         bytes: usize,
     },
     /// Mark confirmed rows `delivered`, even if an operator has stopped them since they were read.
     Delivered(Vec<Position>),
     /// Park a row whose retry failed. Under [`Scope::Key`], also park the other released rows of its aggregate.
-    PutBack(FailedRetry, Option<RowCause>),
+    PutBack(FailedRetry),
     /// Delete requests and finished rows that are older than `keep` and that the slot cannot send again.
     Prune { after: Option<Position>, keep: Duration },
     /// Read waiting rows. Cancelled rows are marked instead of returned.
@@ -59,7 +61,7 @@ pub enum Task {
         units: Vec<(Unit, Position)>,
         /// The maximum number of rows per unit.
         rows: usize,
-        /// Stop once the bodies reach this size. The first row is always read.
+        /// Stop once the rows reach this size. The first row is always read.
         bytes: usize,
     },
     /// Read scheduled rows that are due by the database's clock. Cancelled rows are marked instead of returned.
@@ -68,7 +70,7 @@ pub enum Task {
         after: Option<DueRow>,
         /// The maximum number of rows.
         rows: usize,
-        /// Stop once the bodies reach this size. The first row is always read.
+        /// Stop once the rows reach this size. The first row is always read.
         bytes: usize,
     },
     /// Record what became of waiting rows and of replayed events.
@@ -76,7 +78,7 @@ pub enum Task {
         /// The rows to delete.
         delivered: Vec<Position>,
         /// The rows to park. Under [`Scope::Key`], the other waiting rows of the aggregate are parked too.
-        failed: Vec<(FailedRetry, RowCause, Scope)>,
+        failed: Vec<(FailedRetry, Scope)>,
         /// The counts to add for each replay.
         replays: Vec<ReplayProgress>,
     },
@@ -92,7 +94,7 @@ pub struct Refresh {
     /// The decision. The relay is sending none of the events that it stopped, and has recorded their confirms.
     pub decision: Decision,
     /// Whether the decision came through the stream, so that the relay has stored all earlier events.
-    pub is_streamed: bool,
+    pub(crate) is_streamed: bool,
     /// The highest id of a decision whose rows the relay has stopped sending.
     pub seen: i64,
     /// Those ids up to `seen` whose decisions still wait for the broker.
@@ -110,103 +112,6 @@ pub enum Arrival {
     Early,
 }
 
-/// Why a row waits or has failed. This is the column `cause`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum RowCause {
-    /// The route failed, so the same message may succeed later.
-    Route,
-    /// The message is invalid, or the broker refuses it.
-    Message,
-    /// An earlier event of the aggregate failed.
-    Follower,
-    /// The row was spilled because its aggregate has many events.
-    BusyAggregate,
-    /// The row was spilled because the broker rejects its aggregate's first event.
-    RejectingRoute,
-    /// The row was spilled because it is part of a replay to another exchange.
-    Replay,
-    /// The row is scheduled.
-    DueTime,
-}
-
-impl RowCause {
-    /// The value of the column `cause`.
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Route => "route",
-            Self::Message => "message",
-            Self::Follower => "follower",
-            Self::BusyAggregate => "busy_aggregate",
-            Self::RejectingRoute => "rejecting_route",
-            Self::Replay => "replay",
-            Self::DueTime => "due_time",
-        }
-    }
-}
-
-/// An event to insert. Its cause determines the row's state.
-///
-/// A waiting row has the reason `follower` and a scheduled row the reason `scheduled`. Any other reason is a
-/// mapping failure, for which the row is parked when its turn comes.
-#[derive(Clone, Debug)]
-pub struct RowToStore {
-    /// The columns that all rows have.
-    pub row: NewRow,
-    /// Why the row waits or has failed, if that is known.
-    pub cause: Option<RowCause>,
-    /// The due time of a scheduled row, in microseconds since the Unix epoch. `i64::MAX` is `infinity`.
-    pub due_us: Option<i64>,
-    /// The replay that the event belongs to.
-    pub replay: Option<i64>,
-    /// The event was erased while it waited for this task.
-    pub is_erased: bool,
-    /// The JSON of the outbox row's key, if that row is to be marked.
-    pub row_key: Option<Box<str>>,
-}
-
-impl From<NewRow> for RowToStore {
-    fn from(row: NewRow) -> Self {
-        Self { row, cause: None, due_us: None, replay: None, is_erased: false, row_key: None }
-    }
-}
-
-impl std::ops::Deref for RowToStore {
-    type Target = NewRow;
-
-    fn deref(&self) -> &NewRow {
-        &self.row
-    }
-}
-
-impl RowToStore {
-    /// Whether the row must be omitted. `unseen` are the erasures that the relay may not know of yet.
-    pub fn is_omitted(&self, unseen: &Erasures) -> bool {
-        self.is_erased
-            || unseen.contains(EventIdentity {
-                commit_lsn: self.position.commit_lsn,
-                committed_us: self.committed_us,
-                ids: [self.draft.message_id.as_deref(), self.draft.outbox_id()],
-                aggregate: self.aggregate.as_ref(),
-                is_replay: self.replay.is_some(),
-            })
-    }
-
-    /// Whether the row has the state `waiting` or `scheduled`.
-    pub fn is_waiting(&self) -> bool {
-        use RowCause::{BusyAggregate, DueTime, RejectingRoute, Replay};
-        matches!(self.cause, Some(BusyAggregate | RejectingRoute | Replay | DueTime))
-    }
-}
-
-/// Rows that are read together and sent in order.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Unit {
-    /// The rows of one aggregate.
-    Aggregate(AggregateHash),
-    /// One row that is independent of its aggregate, such as a scheduled one.
-    Row(Position),
-}
-
 /// A place in the order in which scheduled rows are sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct DueRow {
@@ -214,19 +119,6 @@ pub struct DueRow {
     pub due_us: i64,
     /// The event's position.
     pub position: Position,
-}
-
-/// A waiting or scheduled row that was read from the table.
-#[derive(Clone, Debug)]
-pub struct WaitingRow {
-    /// The row. The commit time of a scheduled row is replaced by its due time.
-    pub row: RowToRetry,
-    /// The reason and the error text, if the event could not be mapped.
-    pub failure: Option<(Reason, String)>,
-    /// The replay that the event belongs to.
-    pub replay: Option<i64>,
-    /// Whether the row has the cause [`RowCause::Replay`].
-    pub is_redirected: bool,
 }
 
 /// The questions of a [`Task::Survey`].
@@ -249,8 +141,6 @@ pub struct Survey {
 /// The answers of a [`Task::Survey`].
 #[derive(Clone, Debug, Default)]
 pub struct SurveyResult {
-    /// The table has no columns for waiting rows, because `init` has not upgraded it.
-    pub has_old_schema: bool,
     /// Each aggregate with waiting rows, their lowest position and their number.
     pub aggregates: Vec<(AggregateHash, Position, u32)>,
     /// The number of rows, if they were counted.
@@ -347,7 +237,7 @@ pub enum TaskOutput {
         aggregates: Vec<AggregateHash>,
     },
     /// For [`Task::Page`]. `more` tells whether there are other released rows, apart from the skipped ones.
-    Page { rows: Vec<RowToRetry>, more: bool },
+    Page { rows: Vec<StoredRow>, more: bool },
     /// For [`Task::Prune`]: the numbers deleted, and the position after which to continue if the scan is unfinished.
     Pruned { rows: u64, requests: u64, next: Option<Position> },
     /// For [`Task::Store`] of waiting or scheduled events.
@@ -358,14 +248,14 @@ pub enum TaskOutput {
     /// For [`Task::Read`].
     Read {
         /// The rows of each unit in position order.
-        rows: Vec<WaitingRow>,
+        rows: Vec<StoredRow>,
         /// How many of the units were read. The size limit may have excluded the last ones.
         units: usize,
     },
     /// For [`Task::ReadDue`].
     Due {
         /// The rows that are due.
-        rows: Vec<WaitingRow>,
+        rows: Vec<StoredRow>,
         /// The last row that was returned or found cancelled.
         last: Option<DueRow>,
         /// The time until the row after that is due, if there is one.

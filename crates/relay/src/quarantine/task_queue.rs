@@ -11,43 +11,30 @@ use std::time::Duration;
 
 use super::failed::index::{PAGE_POSITIONS, QuarantineIndex};
 use super::failed::retry::RetryBatch;
-use super::row::{FailedRetry, NewRow, Scope};
-use super::task::{Arrival, Refresh, RowCause, RowToStore, Task, TaskId};
+use super::row::FailedRetry;
+use super::store::{EventToStore, STORE_BYTES, STORE_ROWS, take_batch};
+use super::task::{Arrival, Refresh, Task, TaskId};
 use super::waiting::WaitingRows;
 use crate::ack::PendingAck;
-use crate::message::{AggregateHash, AggregateKey, Reason};
+use crate::message::AggregateHash;
 use crate::outbox::{Erasures, OperatorAction, Request};
 use crate::pgoutput::Position;
-use crate::publish::{DeliveryFailure, OutstandingEvent, RetriedRow};
-
-/// A [`Task::Store`] batch ends at this many rows, or once it reaches this many bytes.
-const STORE_ROWS: usize = 500;
-const STORE_BYTES: usize = 4 << 20;
+use crate::publish::RetriedRow;
 
 /// The interval between prune tasks. It needs no deadline, because the relay is polled far more often.
 const PRUNE_EVERY: Duration = Duration::from_secs(3600);
-
-#[derive(Debug)]
-pub(super) struct EventToQuarantine {
-    pub(super) event: OutstandingEvent,
-    pub(super) aggregate: Option<AggregateKey>,
-    /// The aggregate within which the row is ordered, or `None` if it is independent.
-    pub(super) key: Option<AggregateHash>,
-    pub(super) scope: Scope,
-    pub(super) failure: DeliveryFailure,
-}
 
 /// A queued write.
 #[derive(Debug)]
 pub(super) enum Item {
     /// An event to store.
-    Row(Box<EventToQuarantine>),
+    Row(Box<EventToStore>),
     /// An operator's request. One from the stream comes with the buffer bytes that it occupies.
     Request(OperatorAction, Request, Option<(PendingAck, usize)>),
     /// A decision whose rows have left memory, with the same accounting as a request.
     Refresh(Refresh, Option<(PendingAck, usize)>),
     /// A failed retry, with the loaded rows that are parked again.
-    PutBack(FailedRetry, RowCause, Vec<RetriedRow>),
+    PutBack(FailedRetry, Vec<RetriedRow>),
     /// A round of `quarantine.auto_retry`.
     AutoRetry,
 }
@@ -56,7 +43,7 @@ pub(super) enum Item {
 #[derive(Debug)]
 pub(super) enum OnFinish {
     Nothing,
-    CompleteEvents(Vec<EventToQuarantine>),
+    CompleteEvents(Vec<EventToStore>),
     CompleteRequest(Option<(PendingAck, usize)>),
     UnloadRows(Vec<RetriedRow>),
 }
@@ -212,7 +199,10 @@ impl TaskQueue {
         }
         self.cancel_started = false;
         match self.items.pop_front()? {
-            Item::Row(row) => Some(self.store(*row, index)),
+            first @ Item::Row(_) => {
+                self.items.push_front(first);
+                Some(self.store(index))
+            }
             Item::Request(action, request, streamed) => {
                 let arrival = if streamed.is_some() { Arrival::Stream } else { Arrival::Early };
                 Some((Task::Request { action, request, arrival }, OnFinish::CompleteRequest(streamed)))
@@ -221,27 +211,22 @@ impl TaskQueue {
                 Some((Task::Refresh(refresh), OnFinish::CompleteRequest(streamed)))
             }
             Item::AutoRetry => Some((Task::AutoRetry, OnFinish::Nothing)),
-            Item::PutBack(row, cause, rows) => {
-                Some((Task::PutBack(row, Some(cause)), OnFinish::UnloadRows(rows)))
-            }
+            Item::PutBack(row, rows) => Some((Task::PutBack(row), OnFinish::UnloadRows(rows))),
         }
     }
 
-    fn store(&mut self, first: EventToQuarantine, index: &QuarantineIndex) -> (Task, OnFinish) {
-        let mut bytes = first.event.bytes;
-        let mut rows = vec![first];
-        while rows.len() < STORE_ROWS
-            && bytes < STORE_BYTES
-            && matches!(self.items.front(), Some(Item::Row(_)))
-        {
-            let Some(Item::Row(row)) = self.items.pop_front() else {
-                unreachable!("the first item is a row")
-            };
-            bytes += row.event.bytes;
-            rows.push(*row);
-        }
-        let new_rows = rows.iter_mut().map(|row| new_row(row, index)).collect();
-        (Task::Store(new_rows), OnFinish::CompleteEvents(rows))
+    /// Stores the events at the front of the queue.
+    fn store(&mut self, index: &QuarantineIndex) -> (Task, OnFinish) {
+        let mut events = take_batch(STORE_ROWS, STORE_BYTES, || match self.items.pop_front()? {
+            Item::Row(event) => Some(*event),
+            other => {
+                self.items.push_front(other);
+                None
+            }
+        });
+        let row =
+            |event: &mut EventToStore| event.take_row(event.key.is_some_and(|key| index.is_releasing(key)));
+        (Task::Store(events.iter_mut().map(row).collect()), OnFinish::CompleteEvents(events))
     }
 
     /// Removes the running task after it has committed. Returns `None` if `id` is stale.
@@ -321,35 +306,4 @@ fn cancelling_request(item: &Item) -> Option<(OperatorAction, &Request)> {
 fn record_delivered(rows: Vec<RetriedRow>) -> Option<(Task, OnFinish)> {
     let positions: Vec<_> = rows.iter().map(|row| row.position).collect();
     (!rows.is_empty()).then_some((Task::Delivered(positions), OnFinish::UnloadRows(rows)))
-}
-
-pub(super) fn cause_of(failure: &DeliveryFailure) -> RowCause {
-    match failure.reason {
-        Reason::Follower => RowCause::Follower,
-        _ if failure.is_route => RowCause::Route,
-        _ => RowCause::Message,
-    }
-}
-
-fn new_row(row: &mut EventToQuarantine, index: &QuarantineIndex) -> RowToStore {
-    let EventToQuarantine { event, aggregate, key, scope, failure } = row;
-    let row = NewRow {
-        position: event.position,
-        scope: *scope,
-        released: key.is_some_and(|key| index.is_releasing(key)),
-        reason: failure.reason,
-        detail: failure.detail.clone(),
-        attempts: event.attempts,
-        aggregate: aggregate.clone(),
-        committed_us: event.committed_us,
-        draft: event.take_stored(),
-    };
-    RowToStore {
-        row,
-        cause: Some(cause_of(failure)),
-        due_us: None,
-        replay: event.replay,
-        is_erased: event.is_erased,
-        row_key: event.stored_row_key(),
-    }
 }

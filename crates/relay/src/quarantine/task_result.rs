@@ -3,8 +3,9 @@
 use std::time::Duration;
 
 use super::Quarantine;
+use super::store::EventToStore;
 use super::task::{Survey, SurveyResult, Task, TaskId, TaskOutput, TaskResult};
-use super::task_queue::{EventToQuarantine, Item, OnFinish};
+use super::task_queue::{Item, OnFinish};
 use crate::context::{Context, Notice, OutcomeKind};
 use crate::message::AggregateHash;
 use crate::publish::Scheduler;
@@ -68,11 +69,7 @@ impl Quarantine {
                 self.release(cx, on_finish);
                 self.on_refreshed(cx, scheduler, now, refresh, &aggregates);
             }
-            (TaskOutput::Page { rows, more }, ..) => {
-                for events in self.retries.load(rows, more, cx.settings.mapping.message_bytes_max) {
-                    scheduler.push_sequence(events);
-                }
-            }
+            (TaskOutput::Page { rows, more }, ..) => self.retries.load(cx, scheduler, rows, more),
             (TaskOutput::Done, _, OnFinish::UnloadRows(rows)) => {
                 // Cleared only now, because a retry request that ran before this task may have set the flag.
                 self.index.set_releasing(rows.first().and_then(|row| row.order_key), false);
@@ -152,14 +149,16 @@ impl Quarantine {
     }
 
     /// Completes the failed events whose rows are committed.
-    fn on_quarantined(&mut self, cx: &mut Context, now: Duration, rows: Vec<EventToQuarantine>) {
+    fn on_quarantined(&mut self, cx: &mut Context, now: Duration, rows: Vec<EventToStore>) {
         cx.buffer.last_progress = now;
-        for EventToQuarantine { event, aggregate, key, failure, .. } in rows {
+        for row in rows {
+            let reason = row.reason();
+            let EventToStore { event, aggregate, key, .. } = row;
             if key.is_some_and(|key| self.index.is_releasing(key)) {
                 self.retries.note_more();
             }
-            *cx.telemetry.counters.quarantined.entry(failure.reason).or_default() += 1;
-            event.record(cx, aggregate.as_ref(), OutcomeKind::Quarantined(failure.reason));
+            *cx.telemetry.counters.quarantined.entry(reason).or_default() += 1;
+            event.record(cx, aggregate.as_ref(), OutcomeKind::Quarantined(reason));
             event.complete(cx);
         }
     }

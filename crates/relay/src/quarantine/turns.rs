@@ -8,8 +8,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::message::Message;
-use crate::publish::{OutstandingEvent, Pace, RetriedRow};
-use crate::quarantine::task::Unit;
+use crate::publish::{OutstandingEvent, Pace};
+use crate::quarantine::row::Unit;
 
 /// Bounds memory. All further routes share one queue.
 const ROUTES_MAX: usize = 1024;
@@ -29,10 +29,6 @@ impl Failures {
     pub(super) fn of(head: &OutstandingEvent) -> Self {
         Self { failures: head.failures, attempts: head.attempts }
     }
-}
-
-pub(super) fn unit_of(row: &RetriedRow) -> Unit {
-    row.order_key.map_or(Unit::Row(row.position), Unit::Aggregate)
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

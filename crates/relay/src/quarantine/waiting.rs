@@ -17,7 +17,10 @@ mod survey;
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use super::task::{DueRow, RowCounts, Task, Unit};
+use super::loaded::{Heads, LoadedRows};
+use super::row::Unit;
+use super::store::EventToStore;
+use super::task::{DueRow, RowCounts, Task};
 use super::turns::Turns;
 use crate::context::{Context, Now};
 use crate::message::AggregateHash;
@@ -25,7 +28,7 @@ use crate::pgoutput::Position;
 
 use read_back::{Finished, LoadedUnit};
 use spill::Pressure;
-use store::{EventToStore, Unstored};
+use store::Unstored;
 use survey::SurveyTimer;
 
 /// The waiting rows of one replication session.
@@ -46,11 +49,9 @@ pub(super) struct WaitingRows {
     storing: Vec<EventToStore>,
     /// The units that have rows in the table and none in memory.
     turns: Turns,
-    loaded: BTreeMap<Unit, LoadedUnit>,
-    /// For an evicted unit whose first row has several messages: that row, and how many of them are delivered.
-    partly_delivered: BTreeMap<Unit, (Position, u16)>,
-    loaded_rows: usize,
-    loaded_bytes: usize,
+    loaded: LoadedRows<LoadedUnit>,
+    /// The evicted units whose first row has a delivered message.
+    partly_delivered: Heads,
     finished: Finished,
     /// What the running [`Task::Finish`] writes.
     finishing: Option<Finished>,
@@ -114,13 +115,11 @@ pub struct WaitingStats {
     /// For how long the oldest of those had been due at the last survey, by the database's clock.
     pub lateness: Duration,
     /// The monotonic time at which a stored event falls due. It is in the past while the database does not answer.
-    pub first_due: Option<Duration>,
+    pub(crate) first_due: Option<Duration>,
     /// The earliest due time of the events that are not stored yet, in microseconds since the Unix epoch.
-    pub unstored_due_us: Option<i64>,
+    pub(crate) unstored_due_us: Option<i64>,
     /// An event has had a due time without an offset.
     pub saw_due_without_offset: bool,
-    /// `init` must upgrade the schema before any event is spilled or scheduled.
-    pub has_old_schema: bool,
 }
 
 impl WaitingStats {
@@ -149,14 +148,14 @@ impl WaitingRows {
 
     /// Whether a row of the unit is being sent, or its outcome has yet to be recorded.
     pub(super) fn is_unit_loaded(&self, unit: Unit) -> bool {
-        self.loaded.contains_key(&unit)
+        self.loaded.contains(unit)
     }
 
     /// The positions of the loaded scheduled rows.
     pub(super) fn loaded_independent_rows(&self) -> impl Iterator<Item = Position> {
         self.loaded
-            .keys()
-            .filter_map(|unit| if let Unit::Row(position) = unit { Some(*position) } else { None })
+            .units()
+            .filter_map(|unit| if let Unit::Row(position) = unit { Some(position) } else { None })
     }
 
     /// Returns the next task on waiting rows. The kinds of task take turns, so that storing a large backlog does
@@ -211,7 +210,7 @@ impl WaitingRows {
         // A B-tree is about two thirds full, and each aggregate also has a place in `turns`.
         let entry = size_of::<(AggregateHash, SpilledAggregate)>() * 3 / 2 + size_of::<Unit>();
         let partly_delivered = self.partly_delivered.len() * size_of::<(Unit, Position, u16)>() * 3 / 2;
-        self.loaded_bytes + self.spilled.len() * entry + partly_delivered
+        self.loaded.bytes() + self.spilled.len() * entry + partly_delivered
     }
 
     pub(super) fn stats(&self) -> WaitingStats {
@@ -233,7 +232,6 @@ impl WaitingRows {
                 .filter_map(|row| row.due_us)
                 .min(),
             saw_due_without_offset: false,
-            has_old_schema: self.survey.has_old_schema,
         }
     }
 

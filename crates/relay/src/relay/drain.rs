@@ -29,7 +29,6 @@ impl Relay {
 
     /// Stops loading stored rows until the next session. Returns true once those that were sent are confirmed and
     /// recorded, so that ending the session repeats none of them.
-    #[doc(hidden)]
     pub fn prepare_session_end(&mut self) -> bool {
         self.is_session_ending = true;
         self.scheduler.is_idle() && self.quarantine.is_idle()

@@ -134,7 +134,7 @@ impl Relay {
     }
 
     fn read_event(&mut self, position: Position, row: EventRow) -> Result<(), ProtocolError> {
-        let Context { settings, options, acks, telemetry, .. } = &mut self.cx;
+        let Context { settings, acks, telemetry, .. } = &mut self.cx;
         let (aggregate, first, more) = match row.result {
             Ok(Mapped { message, aggregate, dropped_headers, further }) => {
                 if let Some(event_type) = row.unlisted_type {
@@ -160,7 +160,7 @@ impl Relay {
         event.row_key = row.row_key;
         event.is_backfill = row.is_copy && row.replay.is_none() && settings.scope != QuarantineScope::Halt;
         if let Some(replay) = row.replay {
-            event.replay = replay.id.filter(|_| !options.ignore_replay_ids);
+            event.replay = replay.id;
             event.is_redirected = replay.is_redirected;
         }
         event.is_erased =

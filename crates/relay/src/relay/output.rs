@@ -5,23 +5,15 @@ use std::sync::Arc;
 #[cfg(doc)]
 use super::Relay;
 use crate::ack::{Action, CheckId, Watermark};
-use crate::context::{Delivered, EventSummary, Notice, Outcome, Record};
-use crate::publish::{Window, WindowId};
+use crate::context::{Delivered, Notice, Outcome, Record};
+use crate::publish::Window;
 use crate::quarantine::task::{Task, TaskId};
 
 /// An action that the caller of [`Relay::next_output`] must perform.
 #[derive(Debug)]
-#[non_exhaustive]
 pub enum Output {
     /// Publish a window on a free lane, then call [`Relay::on_publish_result`].
-    Publish {
-        /// The messages.
-        window: Window,
-        /// The window that this one must not overtake. If the caller can neither publish both on one channel nor tell
-        /// that the broker has answered all earlier ones, it must report this one as
-        /// [`WindowEnd::Disconnected`](crate::WindowEnd::Disconnected) without publishing it.
-        predecessor: Option<WindowId>,
-    },
+    Publish(Window),
     /// Run this task on the quarantine table, then call [`Relay::on_task_result`].
     Task(TaskId, Arc<Task>),
     /// Check the slot and the publication, then call [`Relay::on_slot_check`].
@@ -36,9 +28,6 @@ pub enum Output {
     Outcomes(Vec<Outcome>),
     /// Log this notice.
     Notice(Notice),
-    /// Log that this event was dropped, because an operator has erased it.
-    #[doc(hidden)]
-    Erased(Box<EventSummary>),
 }
 
 impl From<Action> for Output {
@@ -55,7 +44,6 @@ impl From<Record> for Output {
     fn from(record: Record) -> Self {
         match record {
             Record::Notice(notice) => Self::Notice(notice),
-            Record::Erased(event) => Self::Erased(event),
             Record::Delivered(delivered) => Self::Delivered(delivered),
         }
     }

@@ -99,7 +99,6 @@ impl Relay {
 }
 
 /// Details for the status page, the metrics and the traces of the `postrider` binary.
-#[doc(hidden)]
 impl Relay {
     /// Whether reading is paused because an in-flight limit is reached.
     pub fn is_at_in_flight_limit(&self) -> bool {
@@ -152,7 +151,7 @@ impl Relay {
         std::mem::take(&mut self.cx.sent_rows)
     }
 
-    /// Removes and returns the outcomes that [`Options::tracing`](crate::Options::tracing) has collected.
+    /// Removes and returns the outcomes that [`Settings::tracing`](crate::Settings::tracing) has collected.
     pub fn take_traced(&mut self) -> Vec<TracedEvent> {
         self.cx.telemetry.traced.as_mut().map(std::mem::take).unwrap_or_default()
     }

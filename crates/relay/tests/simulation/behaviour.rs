@@ -8,7 +8,6 @@ mod canary;
 mod cancel_retry;
 mod channel;
 mod decisions;
-mod deprecated_protocol;
 mod drain;
 mod env;
 mod extra_routes;

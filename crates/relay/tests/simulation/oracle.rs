@@ -121,7 +121,7 @@ impl Oracle {
     }
 
     pub(crate) fn returned(&mut self, event: Event) {
-        if self.settings.unrouted == Unrouted::Accept || self.replayed.contains_key(&event) {
+        if self.settings.unrouted.discards() || self.replayed.contains_key(&event) {
             self.accepted.insert(event);
         }
     }

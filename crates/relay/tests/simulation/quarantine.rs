@@ -86,7 +86,7 @@ impl Quarantine {
     ) -> TaskResult {
         match task {
             Task::Store(rows) if rows[0].due_us.is_some() => faults.count("waiting: row scheduled"),
-            Task::Store(rows) if rows[0].is_waiting() => faults.count("waiting: row spilled"),
+            Task::Store(rows) if rows[0].cause.is_waiting() => faults.count("waiting: row spilled"),
             Task::Finish { delivered, failed, .. } => {
                 for row in delivered.iter().filter_map(|at| self.table.rows.get(at)) {
                     faults.count("waiting: row delivered");
@@ -145,7 +145,7 @@ impl Quarantine {
         if let TaskOutput::Page { rows, .. } = &mut result.output {
             // Large rows fill the memory of retries, so that rejected ones are deferred.
             for row in rows.iter_mut().filter(|row| row.position.commit_lsn.0 % 3 == 0) {
-                row.draft.body = Some(Bytes::from_static(&LARGE_BODY));
+                row.message.body = Some(Bytes::from_static(&LARGE_BODY));
             }
         }
         if matches!(task, Task::Request { action: OperatorAction::Park | OperatorAction::Discard, .. }) {

@@ -4,6 +4,8 @@ use std::time::Duration;
 
 use postrider_relay::{Backoff, ExtraRoute, MappingSettings, QuarantineScope, Settings, Unrouted};
 
+use crate::waiting::ROW_BYTES;
+
 /// The exchange of the extra route that some runs use.
 pub(crate) const COPIES: &str = "copies";
 
@@ -15,19 +17,23 @@ pub(crate) fn settings(seed: u64) -> Settings {
     Settings {
         mapping: MappingSettings::default(),
         lanes: LANES,
+        extra_lanes: 0,
         window_events: 4,
         events_per_key: 1,
         in_flight_events: 40,
         in_flight_bytes: 1 << 20,
+        spill_bytes: 0,
         events_per_second: 0,
         slot: "postrider".to_owned(),
         attempts: 12,
         scope: QuarantineScope::Key,
         unrouted: Unrouted::Key,
         burst_events: 50,
+        auto_retry: false,
         retention: Some(Duration::from_secs(3600)),
         backoff: Backoff { first, max: Duration::from_secs(30), jitter: 0.2 },
         report_every: Duration::from_millis(50),
+        tracing: false,
         seed,
     }
 }
@@ -35,10 +41,12 @@ pub(crate) fn settings(seed: u64) -> Settings {
 /// Random settings for one run.
 pub(crate) fn seeded(random: &mut fastrand::Rng) -> Settings {
     let scopes = [QuarantineScope::Key, QuarantineScope::Key, QuarantineScope::Event, QuarantineScope::Halt];
-    let unrouted = [Unrouted::Key, Unrouted::Key, Unrouted::Event, Unrouted::Accept];
+    let discarding = if random.bool() { Unrouted::Accept } else { Unrouted::Drop };
+    let unrouted = [Unrouted::Key, Unrouted::Key, Unrouted::Event, discarding];
     let further = if random.u32(..4) == 0 { vec![copies()] } else { Vec::new() };
     Settings {
         mapping: MappingSettings { further, ..MappingSettings::default() },
+        extra_lanes: EXTRA_LANES,
         window_events: random.usize(1..8),
         scope: scopes[random.usize(..scopes.len())],
         unrouted: unrouted[random.usize(..unrouted.len())],
@@ -46,6 +54,8 @@ pub(crate) fn seeded(random: &mut fastrand::Rng) -> Settings {
         attempts: random.u32(1..5),
         in_flight_events: [5, 10, 40][random.usize(..3)],
         in_flight_bytes: [8 << 10, 1 << 20, 1 << 20][random.usize(..3)],
+        spill_bytes: [0, 10, 10_000, 10_000][random.usize(..4)] * ROW_BYTES,
+        auto_retry: random.bool(),
         events_per_second: [0, 0, 0, 300][random.usize(..4)],
         backoff: Backoff {
             max: Duration::from_secs([2, 2, 5, 30][random.usize(..4)]),

@@ -4,9 +4,9 @@ pub(crate) mod decisions;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use postrider_relay::quarantine::task::{ReplayProgress, RequestRow, RowCause, Task, TaskOutput};
+use postrider_relay::quarantine::task::{ReplayProgress, RequestRow, Task, TaskOutput};
 use postrider_relay::quarantine::{
-    AggregateHash, NewRow, ParkedAggregate, PositionPage, Request, RowToRetry, Scope, StoredMessage,
+    AggregateHash, NewRow, ParkedAggregate, PositionPage, Request, RowCause, Scope, StoredMessage, StoredRow,
 };
 use postrider_relay::{Lsn, OperatorAction, Position};
 
@@ -34,7 +34,7 @@ pub(crate) struct Row {
     key: Option<AggregateHash>,
     pub(crate) committed_us: i64,
     pub(crate) due_us: Option<i64>,
-    pub(crate) draft: StoredMessage,
+    pub(crate) message: StoredMessage,
     command: Option<Position>,
     /// The last decision that changed the row.
     pub(crate) decision: Option<i64>,
@@ -54,6 +54,10 @@ pub(crate) struct Table {
     pub(crate) database: Database,
     /// Read as many waiting rows as a task asks for, instead of a few.
     pub(crate) reads_fully: bool,
+    /// The index entries of the spilled rows that were deleted, which remain until a vacuum.
+    pub(crate) dead_entries: BTreeSet<(AggregateHash, Position)>,
+    /// How many of those the reads have had to pass.
+    pub(crate) dead_entries_read: usize,
 }
 
 /// What the tasks use apart from the quarantine's rows.
@@ -151,7 +155,7 @@ impl Table {
                 self.move_to(&now, State::Delivered, None);
                 TaskOutput::Changed { rows: now.len() as u64, aggregates: self.free(positions) }
             }
-            Task::PutBack(put_back, _) => {
+            Task::PutBack(put_back) => {
                 let head = &self.rows[&put_back.position];
                 let key = head.order_key().filter(|_| head.state == State::Released);
                 let back = |(at, row): (&Position, &Row)| {
@@ -212,8 +216,8 @@ impl Table {
             !self.database.decisions.is_erased(new_row.position),
             "{new_row:?} is stored after its erasure"
         );
-        let message_id = new_row.draft.message_id.as_deref().expect("every event here has an id");
-        let refused = new_row.draft.event_type.is_none();
+        let message_id = new_row.message.message_id.as_deref().expect("every event here has an id");
+        let refused = new_row.message.event_type.is_none();
         let row = Row {
             event: Event { poison: refused, ..event(message_id) },
             scope: new_row.scope,
@@ -221,7 +225,7 @@ impl Table {
             refused,
             key: new_row.aggregate.as_ref().map(AggregateHash::of),
             committed_us: new_row.committed_us,
-            draft: new_row.draft.clone(),
+            message: new_row.message.clone(),
             due_us: None,
             command: None,
             decision: None,
@@ -278,11 +282,11 @@ impl Table {
 }
 
 /// How many of the rows a read returns that stops once their bodies take `bytes`. It always returns the first.
-pub(crate) fn fitting<'a>(rows: impl Iterator<Item = &'a RowToRetry>, bytes: usize) -> usize {
+pub(crate) fn fitting<'a>(rows: impl Iterator<Item = &'a StoredRow>, bytes: usize) -> usize {
     let mut taken = 0;
     rows.take_while(|row| {
         let has_room = taken < bytes.max(1);
-        taken += row.draft.body.as_ref().map_or(0, bytes::Bytes::len);
+        taken += row.message.body.as_ref().map_or(0, bytes::Bytes::len);
         has_room
     })
     .count()
@@ -293,13 +297,15 @@ fn page(mut positions: impl Iterator<Item = Position>, max: usize) -> PositionPa
     PositionPage { positions: page, complete: positions.next().is_none() }
 }
 
-pub(crate) fn released(position: Position, row: &Row) -> RowToRetry {
-    RowToRetry {
+pub(crate) fn released(position: Position, row: &Row) -> StoredRow {
+    StoredRow {
         position,
         scope: row.scope,
         aggregate: row.key,
         committed_us: row.committed_us,
-        draft: row.draft.clone(),
-        fault: None,
+        message: row.message.clone(),
+        failure: None,
+        replay: None,
+        is_redirected: false,
     }
 }

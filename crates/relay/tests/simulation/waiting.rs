@@ -4,10 +4,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use postrider_relay::quarantine::task::{
-    DueRow, RequestRow, RowCause, RowCounts, RowToStore, Survey, SurveyResult, Task, TaskOutput, TaskResult,
-    Unit, WaitingRow,
+    DueRow, RequestRow, RowCounts, Survey, SurveyResult, Task, TaskOutput, TaskResult,
 };
-use postrider_relay::quarantine::{AggregateHash, FailedRetry, Scope};
+use postrider_relay::quarantine::{AggregateHash, FailedRetry, NewRow, RowCause, Scope, StoredRow, Unit};
 use postrider_relay::{Lsn, Position, Reason};
 
 use crate::table::{State, Table, fitting, released};
@@ -27,7 +26,7 @@ impl Table {
             self.database.decisions.start_session();
         }
         let output = match task {
-            Task::Store(rows) if !rows[0].is_waiting() => {
+            Task::Store(rows) if !rows[0].cause.is_waiting() => {
                 let (omitted, rows) = self.database.decisions.omit_erased(rows);
                 for row in &rows {
                     self.store(row);
@@ -44,11 +43,13 @@ impl Table {
             Task::ReadDue { after, rows, bytes } => self.read_due(*after, *rows, *bytes),
             Task::Finish { delivered, failed, replays } => {
                 self.database.replays.extend(replays);
+                let entry = |at: &Position| Some((self.rows.get(at)?.order_key()?, *at));
+                self.dead_entries.extend(delivered.iter().filter_map(entry));
                 self.rows.retain(|at, row| !(delivered.contains(at) && is_waiting(row.state)));
                 for (_, row) in self.rows.iter_mut().filter(|(at, _)| delivered.contains(at)) {
                     row.state = State::Delivered;
                 }
-                for (row, _, scope) in failed {
+                for (row, scope) in failed {
                     self.park_waiting(row, *scope);
                 }
                 TaskOutput::Done
@@ -93,22 +94,22 @@ impl Table {
         }
     }
 
-    fn store_waiting(&mut self, rows: &[RowToStore]) -> TaskOutput {
-        for RowToStore { row, due_us, replay, cause, .. } in rows {
+    fn store_waiting(&mut self, rows: &[NewRow]) -> TaskOutput {
+        for row in rows {
             if self.store(row) {
                 let stored = self.rows.get_mut(&row.position).expect("it was just stored");
-                stored.state = if due_us.is_some() { State::Scheduled } else { State::Waiting };
-                (stored.due_us, stored.replay, stored.cause) = (*due_us, *replay, *cause);
+                stored.state = if row.due_us.is_some() { State::Scheduled } else { State::Waiting };
+                (stored.due_us, stored.replay, stored.cause) = (row.due_us, row.replay, Some(row.cause));
             }
         }
         TaskOutput::Stored { now_us: self.database.now_us }
     }
 
-    fn waiting_row(&self, at: Position) -> WaitingRow {
+    fn waiting_row(&self, at: Position) -> StoredRow {
         let row = &self.rows[&at];
         let failure = row.refused.then(|| (Reason::NullColumn, "no type".to_owned()));
         let is_redirected = row.cause == Some(RowCause::Replay);
-        WaitingRow { row: released(at, row), failure, replay: row.replay, is_redirected }
+        StoredRow { failure, replay: row.replay, is_redirected, ..released(at, row) }
     }
 
     /// Limits a read to `few` units or rows, as if the rows were large.
@@ -116,8 +117,14 @@ impl Table {
         if self.reads_fully { wanted } else { wanted.min(few) }
     }
 
-    fn read(&self, units: &[(Unit, Position)], rows: usize, bytes: usize) -> TaskOutput {
+    fn read(&mut self, units: &[(Unit, Position)], rows: usize, bytes: usize) -> TaskOutput {
         let units = &units[..self.limited(units.len(), 4)];
+        for (unit, from) in units {
+            if let Unit::Aggregate(key) = unit {
+                let entries = self.dead_entries.range((*key, *from)..);
+                self.dead_entries_read += entries.take_while(|(other, _)| other == key).count();
+            }
+        }
         let of_unit = |(unit, from): &(Unit, Position)| {
             let found = self.rows.range(from..).filter(|(at, row)| match unit {
                 Unit::Aggregate(key) => row.state == State::Waiting && row.order_key() == Some(*key),
@@ -125,10 +132,10 @@ impl Table {
             });
             found.take(self.limited(rows, 3)).map(|(at, _)| self.waiting_row(*at)).collect::<Vec<_>>()
         };
-        let mut found: Vec<WaitingRow> = Vec::new();
+        let mut found: Vec<StoredRow> = Vec::new();
         for (index, unit) in units.iter().enumerate() {
             found.extend(of_unit(unit));
-            let count = fitting(found.iter().map(|found| &found.row), bytes);
+            let count = fitting(found.iter(), bytes);
             if count < found.len() {
                 // The size limit has excluded the unit's last rows, or the whole unit.
                 let is_read = found.len() - count < of_unit(unit).len();

@@ -3,8 +3,7 @@
 use std::collections::BTreeMap;
 
 use bytes::{BufMut, Bytes, BytesMut};
-use postrider_relay::internal::KeyColumns;
-use postrider_relay::{Frame, Lsn, Position, RelationName};
+use postrider_relay::{Frame, KeyColumns, Lsn, Position, RelationName};
 
 /// One event: the `seq`th of its aggregate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use postrider_relay::{
-    CheckId, CheckOutcome, Frame, Lsn, Notice, Now, Options, Output, QuarantineScope, Relay, Settings, Window,
+    CheckId, CheckOutcome, Frame, Lsn, Notice, Now, Output, QuarantineScope, Relay, Settings, Window,
 };
 
 use crate::ENDLESS;
@@ -20,8 +20,7 @@ use crate::faults::Faults;
 use crate::operator::Operator;
 use crate::oracle::Oracle;
 use crate::quarantine::Quarantine;
-use crate::settings::{EXTRA_LANES, seeded};
-use crate::waiting::ROW_BYTES;
+use crate::settings::seeded;
 use crate::wal::{Wal, Walsender, key_columns};
 use crate::watcher::Watcher;
 use crate::workload::Workload;
@@ -33,7 +32,6 @@ pub(crate) struct World {
     faults: Faults,
     now: Duration,
     settings: Settings,
-    options: Options,
     relay: Relay,
     workload: Workload,
     wal: Wal,
@@ -59,14 +57,6 @@ impl World {
     pub(crate) fn new(seed: u64) -> Self {
         let mut random = fastrand::Rng::with_seed(seed);
         let settings = seeded(&mut random);
-        let mut options = Options::default();
-        options.extra_lanes = EXTRA_LANES;
-        options.spill_bytes = [0, 10, 10_000, 10_000][random.usize(..4)] * ROW_BYTES;
-        options.auto_retry = random.bool();
-        // It applies only with `Unrouted::Accept`.
-        options.drop_unrouted = seed.is_multiple_of(2);
-        // It changes nothing while `events_per_key` is 1.
-        options.pipelining = true;
         let (marks_rows, has_current_commit_times) = (random.u32(..4) == 0, random.bool());
         // Under `halt`, an unmappable row would stop the relay forever.
         let workload = Workload::new(&mut random, settings.scope != QuarantineScope::Halt);
@@ -74,8 +64,7 @@ impl World {
         Self {
             faults: Faults::new(random),
             now: Duration::ZERO,
-            relay: Self::new_relay(&settings, &options, marks_rows),
-            options,
+            relay: Self::new_relay(&settings, marks_rows),
             workload,
             wal: Wal::new(),
             walsender: None,
@@ -108,7 +97,7 @@ impl World {
         self.prune();
         let end = self.relay.snapshot(self.now());
         self.oracle.end(&end, &self.wal, &self.quarantine.table);
-        assert_eq!(self.relay.waiting(), postrider_relay::internal::WaitingStats::default());
+        assert_eq!(self.relay.waiting(), postrider_relay::WaitingStats::default());
         self.watcher.end(&end.counters);
         if end.counters.stored_before > 0 {
             self.faults.count("quarantine: event read again and found stored");
@@ -181,7 +170,7 @@ impl World {
             }
         }
         // The relay spills only after it has watched a full buffer for a while, and then runs many tasks.
-        if self.options.spill_bytes > 0 && self.faults.random.bool() {
+        if self.settings.spill_bytes > 0 && self.faults.random.bool() {
             let pause = Duration::from_millis(self.faults.random.u64(..100));
             self.sleep(pause);
             self.finish_task();
@@ -210,7 +199,7 @@ impl World {
                 self.check_task(&task);
                 self.quarantine.take(id, task);
             }
-            Output::Publish { window, .. } => self.publish(window),
+            Output::Publish(window) => self.publish(window),
             Output::Check(id) => self.check = Some((id, self.wal.covered)),
             Output::Report(watermark) => self.report(watermark.lsn()),
             Output::LeavePostgres => self.end_session(),
@@ -451,7 +440,7 @@ impl World {
         self.faults.count("crash of the relay");
         self.end_session();
         self.settings.seed = self.faults.random.u64(..);
-        self.relay = Self::new_relay(&self.settings, &self.options, self.marks_rows);
+        self.relay = Self::new_relay(&self.settings, self.marks_rows);
         (self.ending, self.last_task, self.quarantine.stale_result) = (None, None, None);
         self.watcher = Watcher::default();
         self.broker.lose_relay();
@@ -460,8 +449,8 @@ impl World {
     }
 
     /// A relay that reports per-event outcomes and, in some runs, the rows that it has sent.
-    fn new_relay(settings: &Settings, options: &Options, marks_rows: bool) -> Relay {
-        let mut relay = Relay::with_options(settings.clone(), options);
+    fn new_relay(settings: &Settings, marks_rows: bool) -> Relay {
+        let mut relay = Relay::new(settings.clone());
         relay.report_outcomes(true);
         if marks_rows {
             relay.set_key_columns(vec![key_columns()]);

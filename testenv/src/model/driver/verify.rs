@@ -60,15 +60,15 @@ impl Driver<'_> {
         ensure!(
             report["handled"] == handled.len()
                 && report["missing"] == missing.len()
-                && output.code == Some(i32::from(!missing.is_empty()))
+                && output.code == Some(i32::from(!missing.is_empty() || report["unproven"] != 0))
                 && missing.iter().all(|event| NEVER_MISSING.iter().all(|state| event["state"] != *state))
                 && report["unknown"].as_u64() >= Some(unreported as u64),
             "`verify` disagrees with the inbox, which has {claimed:?}, or with `find`, which prints {found:#?}: {output}"
         );
 
         // All of the relay's messages go to this exchange, so naming it must hide no loss.
-        arguments.extend(["--strict", "--exchange", &self.deployments[name as usize].queues.exchange]);
-        let output = operator.output(&arguments).await?;
+        arguments.extend(["--exchange", &self.deployments[name as usize].queues.exchange]);
+        let by_exchange = operator.output(&arguments).await?;
         let arrived = self.deployments[name as usize].arrived.iter().map(|event| self.ids[event].as_str());
         let lost: BTreeSet<_> = arrived.filter(|id| !claimed.contains(id)).collect();
         // An event may also be stored again, or have been withdrawn after it had arrived.
@@ -76,10 +76,12 @@ impl Driver<'_> {
             event["id"].as_str().is_some_and(|id| lost.contains(id)) && event["state"] == "delivered"
         };
         let must_fail = !missing.is_empty() || report["unknown"] != 0 || found.iter().any(is_lost);
-        ensure!(
-            !(must_fail && output.code == Some(0)) && output.code.is_some_and(|code| code <= 2),
-            "`verify --strict` must fail if one of {lost:?} is lost; `find` prints {found:#?}: {output}"
-        );
+        for output in [output, by_exchange] {
+            ensure!(
+                !(must_fail && output.code == Some(0)) && output.code.is_some_and(|code| code <= 2),
+                "`verify` must fail if one of {lost:?} is lost; `find` prints {found:#?}: {output}"
+            );
+        }
         Ok(())
     }
 }

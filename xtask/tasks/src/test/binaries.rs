@@ -51,7 +51,7 @@ pub(super) fn build(root: &Path, targets: Targets) -> Result<Vec<TestBinary>> {
 }
 
 /// Builds the targets that `arguments` select, and lists their tests.
-pub(super) fn compile(root: &Path, arguments: &[&str]) -> Result<Vec<TestBinary>> {
+fn compile(root: &Path, arguments: &[&str]) -> Result<Vec<TestBinary>> {
     let mut cargo = workspace::cargo();
     cargo.args(["test", "--workspace", &features::argument(root)?, "--no-run"]).args(arguments);
     cargo.arg("--message-format=json-render-diagnostics");

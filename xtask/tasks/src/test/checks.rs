@@ -1,4 +1,4 @@
-//! The parts of the second and the weekly tier that are not test binaries: lints, documentation and smoke tests.
+//! The parts of the second tier that are not test binaries: lints, documentation and smoke tests.
 
 use std::path::Path;
 use std::process::Command;
@@ -6,11 +6,10 @@ use std::time::Instant;
 
 use anyhow::Result;
 use testenv::{install, process};
-use xtask::cli::CompatArgs;
 use xtask::workspace;
 
 use super::report::Report;
-use super::{compat, demo, libtest};
+use super::{demo, libtest};
 use crate::scenarios::{interop, shop};
 use crate::{bench, book, semver};
 
@@ -28,12 +27,11 @@ pub(super) enum Check {
     Semver,
     Doctests,
     Bench,
-    PreviousRelease,
 }
 
 impl Check {
     /// All checks in the order in which they run, with the quick ones first.
-    pub(super) const ALL: [Self; 13] = [
+    pub(super) const ALL: [Self; 12] = [
         Self::Tidy,
         Self::Format,
         Self::Workflows,
@@ -46,7 +44,6 @@ impl Check {
         Self::Semver,
         Self::Doctests,
         Self::Bench,
-        Self::PreviousRelease,
     ];
 
     pub(super) fn name(self) -> &'static str {
@@ -63,13 +60,7 @@ impl Check {
             Self::Semver => "check/semver",
             Self::Doctests => "check/doctests",
             Self::Bench => "check/bench",
-            Self::PreviousRelease => "check/previous-release",
         }
-    }
-
-    /// Whether the check belongs to the weekly tier instead of the second.
-    pub(super) fn is_weekly(self) -> bool {
-        self == Self::PreviousRelease
     }
 
     /// Whether the check runs alone, before the tests. The benchmark needs an idle machine. A compiler keeps all cores busy,
@@ -78,13 +69,7 @@ impl Check {
     pub(super) fn is_exclusive(self) -> bool {
         matches!(
             self,
-            Self::Demo
-                | Self::Clippy
-                | Self::Rustdoc
-                | Self::Semver
-                | Self::Doctests
-                | Self::Bench
-                | Self::PreviousRelease
+            Self::Demo | Self::Clippy | Self::Rustdoc | Self::Semver | Self::Doctests | Self::Bench
         )
     }
 
@@ -123,7 +108,6 @@ impl Check {
                 report,
             ),
             Self::Bench => bench::smoke().await,
-            Self::PreviousRelease => compat::check(root, &CompatArgs::default(), report),
         }
     }
 }

@@ -40,7 +40,6 @@ const WAL_ONLY: &[&str] = &[
     "real messages::custom_tables::logical_message",
     "real quarantine::edited_rows::retried_message_equals",
     "real quarantine::ordering::relay_that_lost_its_slot",
-    "real quarantine::requests::command_stops_waiting",
     "real quarantine::timers::a_recovery_does_not_revive",
     // It relies on the checkpoint that only the WAL source stores when it stops.
     "real quarantine::timers::extended::the_relay_deletes",

@@ -46,8 +46,10 @@ const WEEKLY: &[&str] = &[
     "inbox/clients conformance::complement::",
     // This test keeps a synchronous standby away for three minutes. CI makes the same checks for 40 seconds.
     "inbox/clients conformance::synchronous_commit::sessions_stay_bounded",
-    // These tests build more libraries of earlier releases. CI runs the Python libraries of 0.4.0 and of the latest release.
+    // These tests build more libraries of the latest release. CI runs its Python library.
     "inbox/clients conformance::released::other_",
+    // These tests run the examples of the latest release's manual. CI runs those of today's manual.
+    super::released_examples::TESTS,
     // Each of these tests installs another ORM or framework. CI runs the same scenarios with one ORM for each language and
     // with two frameworks.
     "inbox/clients conformance::orms::database_sql",

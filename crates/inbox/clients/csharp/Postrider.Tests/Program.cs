@@ -98,6 +98,8 @@ using (transaction = db.BeginTransaction(IsolationLevel.Serializable))
 var worker = new Worker(source);
 Equal(1, await worker.Failed("E-1", new IOException("\0 \udcff")));
 Equal("System.IO.IOException:   \ufffd", db.Execute("select last_error from postrider.inbox"));
+Equal(2, await worker.Failed("E-1", new ServerException("23514: not allowed\n\nDETAIL: Failing row contains (1).", "23514")));
+Equal($"{typeof(ServerException)}: 23514: not allowed", db.Execute("select last_error from postrider.inbox"));
 Equal("process", await worker.Attempt("E-1", [1]));
 Equal("duplicate", await worker.Attempt("E-1", [1]));
 Equal("mismatch", await worker.Attempt("E-1", [2]));
@@ -125,6 +127,19 @@ foreach (var spoiler in JsonNode.Parse(File.ReadAllText("../../../tests/commits.
     var error = (await Task.WhenAny(Inbox.CommitAsync(transaction))).Exception?.InnerException;
     Equal(true, error?.Message.Contains("instead of committing", StringComparison.Ordinal));
 }
+
+// The transaction's owner can commit it, and its work before the commit is kept. The commit is still proven.
+db.BeforeCommit = null;
+transaction = db.BeginTransaction();
+await Inbox.CommitAsync(transaction, async cancellation =>
+{
+    await Outbox.EmitAsync(transaction, placed with { EventType = "intercepted" }, cancellation);
+    await transaction.CommitAsync(cancellation);
+});
+Equal("1", db.Execute("select count(*) from postrider.outbox where event_type = 'intercepted'"));
+transaction = db.BeginTransaction();
+var undone = (await Task.WhenAny(Inbox.CommitAsync(transaction, transaction.RollbackAsync))).Exception?.InnerException;
+Equal(true, undone?.Message.Contains("instead of committing", StringComparison.Ordinal));
 
 Reference.Check();
 

@@ -44,7 +44,15 @@ public sealed class Inbox(string consumer, string source = "")
     /// roll back.
     /// </summary>
     public static Task CommitAsync(DbTransaction transaction, CancellationToken cancellation = default) =>
-        Proof.CommitAsync(transaction, cancellation);
+        Proof.CommitAsync(transaction, token => transaction.CommitAsync(token), cancellation);
+
+    /// <summary>
+    /// Lets the transaction's owner commit it, such as a context of Entity Framework with its interceptors, and throws
+    /// unless PostgreSQL confirms that. The connection must stay open after the commit.
+    /// </summary>
+    public static Task CommitAsync(
+        DbTransaction transaction, Func<CancellationToken, Task> commit, CancellationToken cancellation = default) =>
+        Proof.CommitAsync(transaction, commit, cancellation);
 
     /// <summary>Counts a failed attempt. Call this in a new transaction after the rollback, and commit.</summary>
     /// <returns>The number of failed attempts, or null if the message has been completed.</returns>
@@ -53,9 +61,13 @@ public sealed class Inbox(string consumer, string source = "")
     {
         const string Record =
             "select (postrider.inbox_record_failure($1, $2, $3, source => $4)).attempts from " + AnyIsolation;
-        object[] values = [consumer, messageId, Storable($"{error.GetType()}: {error.Message}"), source];
+        object[] values = [consumer, messageId, Storable($"{error.GetType()}: {MessageOf(error)}"), source];
         return await Sql.ScalarAsync(transaction, Record, values, cancellation).ConfigureAwait(false) as int?;
     }
+
+    // After the server's primary message, Npgsql can add lines with the failing row. A wrapper may quote those.
+    private static string MessageOf(Exception error) =>
+        error.GetBaseException() is DbException { SqlState: not null } ? error.Message.Split('\r', '\n')[0] : error.Message;
 
     // PostgreSQL stores neither NULs nor lone surrogates. Encoding to UTF-8 replaces the latter.
     private static string Storable(string text) => Encoding.UTF8.GetString(Encoding.UTF8.GetBytes(text)).Replace('\0', ' ');

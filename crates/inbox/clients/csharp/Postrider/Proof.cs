@@ -22,11 +22,12 @@ internal static class Proof
         + " from (select $1::text as ticket) as asked";
 
     /// <summary>Commits, and throws unless the server confirms that.</summary>
-    internal static async Task CommitAsync(DbTransaction transaction, CancellationToken cancellation)
+    internal static async Task CommitAsync(
+        DbTransaction transaction, Func<CancellationToken, Task> commit, CancellationToken cancellation)
     {
         var connection = Sql.ConnectionOf(transaction);
         var answer = await Sql.ScalarAsync(transaction, Ticket, [], cancellation).ConfigureAwait(false);
-        await transaction.CommitAsync(cancellation).ConfigureAwait(false);
+        await commit(cancellation).ConfigureAwait(false);
         // A test's mock returns no ticket.
         if ((answer as string)?.Split('@') is not [_, var ticket]) return;
 

@@ -24,6 +24,8 @@ type attempt[T any] struct {
 	reporter   *reporter
 	concurrent bool // Other handlers may be running in this process.
 	turnsUntil atomic.Pointer[time.Time]
+
+	hasReadOnlyRole atomic.Bool // The role's transactions are read-only by default.
 }
 
 type jobResult struct {
@@ -152,50 +154,45 @@ func (a *attempt[T]) claimAnd(ctx context.Context, j *job, c claim, r *record, t
 	work func(T, *watch) error,
 ) error {
 	for readOnly := false; ; *r = (record{}) {
-		readCommitted := a.fallbacks.readCommitted.Load()
 		// database/sql needs a round trip for each statement of the setup.
-		r.oneCall = !a.ownPool && !a.fallbacks.avoidOneCall.Load() && !readOnly && !readCommitted && !takeTurn
+		r.oneCall = !a.ownPool && !a.hasReadOnlyRole.Load() && !readOnly && !takeTurn
 		err := transactAndProve(ctx, a.calls, a.database, func(argument T, t *watch) error {
 			*r = record{oneCall: r.oneCall} // A Database may repeat its transaction.
-			verdict, err := t.fetchWithTicket(a.opening(t, c, timeout, r.oneCall, readCommitted, takeTurn))
+			verdict, err := t.fetchWithTicket(a.opening(t, c, timeout, r.oneCall, takeTurn))
 			if err = cmp.Or(err, Verdict(verdict).err()); err != nil {
 				return err
 			}
 			r.claim(j, verdict)
 			return work(argument, t)
 		})
-		switch {
-		case err == nil || len(r.claimed) > 0 || isRefusal(err):
-			return err
-		case r.oneCall && sqlstate(err) == "25006":
-			// A function cannot override a role's default. A standby raises the same error, but only for a while.
-			setting, err := a.fetch(ctx, "select current_setting('default_transaction_read_only')")
-			if err != nil {
-				return err
-			}
-			a.fallbacks.avoidOneCall.Store(setting == "on")
-			readOnly = true
-		case !a.fallbacks.adapt(err, r.oneCall, readCommitted):
+		if len(r.claimed) > 0 || !r.oneCall || sqlstate(err) != "25006" {
 			return err
 		}
+		// A function cannot override a role's default. A standby raises the same error, but only for a while.
+		setting, err := a.fetch(ctx, "select current_setting('default_transaction_read_only')")
+		if err != nil {
+			return err
+		}
+		a.hasReadOnlyRole.Store(setting == "on")
+		readOnly = true
 	}
 }
 
 // opening returns the statements that prepare a transaction for a handler and make its first claim.
-func (a *attempt[T]) opening(t *watch, c claim, timeout time.Duration, oneCall, readCommitted, takeTurn bool) ([]statement, statement) {
+func (a *attempt[T]) opening(t *watch, c claim, timeout time.Duration, oneCall, takeTurn bool) ([]statement, statement) {
 	if oneCall {
 		query := a.inbox.claimStatement(c, "postrider.inbox_guard")
 		query.arguments = append(query.arguments, t.number)
-		query.text += fmt.Sprintf("($%d::integer, %d)", len(query.arguments), timeout.Milliseconds())
+		query.text += fmt.Sprintf("($%d::integer, %d)", len(query.arguments), timeout.Milliseconds()) + supportedInbox
 		return nil, query
 	}
-	steps := setup(t, readCommitted, limits{statement: timeout})
+	steps := setup(t, false, limits{statement: timeout})
 	if takeTurn {
 		// This waits for the consumer's other batches that have taken the lock, in any process.
 		lock := fmt.Sprintf("select pg_advisory_xact_lock(1886352245, hashtext('%x'))::text", a.inbox.Consumer)
 		steps = append(steps, statement{text: lock})
 	}
-	return append(steps, guard...), a.inbox.claimStatement(c, anyIsolation)
+	return append(steps, guard...), a.inbox.claimStatement(c, anyIsolation+supportedInbox)
 }
 
 // split deals with an error of a batch that costs no attempt. The jobs that it reached are now marked as tried.

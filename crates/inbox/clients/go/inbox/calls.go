@@ -5,6 +5,7 @@ import (
 	"context"
 	"fmt"
 	"math"
+	"sync"
 	"time"
 
 	"go.opentelemetry.io/otel/trace"
@@ -20,12 +21,18 @@ const (
 
 // calls runs the library's short transactions, and proves each commit that can lead to an acknowledgement.
 type calls struct {
-	inbox     Inbox
-	config    Options
-	transact  func(ctx context.Context, work func(*watch) error) error
-	ownPool   bool
-	fallbacks fallbacks
-	watchdog  *watchdog
+	inbox    Inbox
+	config   Options
+	transact func(ctx context.Context, work func(*watch) error) error
+	ownPool  bool
+	watchdog *watchdog
+	warned   sync.Map // The texts that warnOnce has logged.
+}
+
+func (c *calls) warnOnce(text string) {
+	if _, warned := c.warned.LoadOrStore(text, true); !warned {
+		c.config.Logger.Warn(text)
+	}
 }
 
 // transactAndProve runs work in a transaction. If work has fetched a ticket, it returns nil only when the server has

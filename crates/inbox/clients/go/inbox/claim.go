@@ -9,6 +9,10 @@ import (
 	"unicode/utf8"
 )
 
+// supportedInbox refuses an inbox before version 11, which added this function. The server resolves the name when it
+// parses a statement, so nothing runs on such an inbox.
+const supportedInbox = " where 'postrider.inbox_require_writable'::regproc is not null"
+
 // anyIsolation is a FROM clause that allows a claim at every isolation level.
 const anyIsolation = "set_config('postrider.any_isolation', 'on', true)"
 

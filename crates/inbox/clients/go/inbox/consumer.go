@@ -44,6 +44,7 @@ func consume[T any](ctx context.Context, inbox Inbox, database transactor[T], ha
 	}
 	c := &consumer[T]{runner: r, handler: handler, brokers: brokers, sources: newSources(config)}
 	r.reporter.reportConnected()
+	r.reporter.logReconnections()
 	r.reporter.problems.set(c, ReasonStarting, "")
 	defer r.watchdog.close()
 	tasks := []<-chan struct{}{background(func() { c.keepSubscribed(ctx) })}

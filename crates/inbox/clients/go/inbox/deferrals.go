@@ -88,7 +88,7 @@ func (d *deferrals) take(ctx context.Context, alone bool) (*taken, error) {
 	const query = `select json_build_object('Verdict', verdict, 'Bookmark', bookmark, 'Number', number, 'Attempt', attempt,
 		'Source', source, 'ID', message_id, 'Aggregate', aggregate, 'Seq', seq::text,
 		'Properties', encode(properties, 'base64'), 'Body', encode(body, 'base64'))::text
-		from postrider.inbox_take($1, $2, $3, $4)`
+		from postrider.inbox_take($1, $2, $3, $4)` + supportedInbox
 	if ctx.Err() != nil {
 		return nil, ctx.Err()
 	}

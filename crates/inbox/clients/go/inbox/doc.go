@@ -12,7 +12,7 @@
 //
 //   - Shared types and helpers: config, errors, protect, waiting
 //   - Telemetry: status, metrics
-//   - Database: database, pool, lending, urls, claim, fallbacks
+//   - Database: database, pool, lending, urls, claim
 //   - Outbox: the package [postrider/outbox]
 //   - Watchdog: judge, watch, watchdog, heartbeats, sweep, interruptible, calls
 //   - Handling: job, result, policy, attempt, transaction, handler, runner, gate, scheduler, store, deferrals,

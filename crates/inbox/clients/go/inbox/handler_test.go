@@ -186,12 +186,14 @@ var (
 	_ func(context.Context, pgx.Tx, string, string, string) error = outbox.CancelTimer
 )
 
-func TestCancellingOutsideATransactionWarns(t *testing.T) {
-	var log strings.Builder
-	defer slog.SetDefault(slog.Default())
-	slog.SetDefault(slog.New(slog.NewTextHandler(&log, nil)))
-	equal(t, outbox.CancelTimerSQL(ctx, openSQL(t), "o", "1", "none"), nil)
-	contains(t, log.String(), "a timer was cancelled outside a transaction")
+func TestWritingOutsideATransactionIsRefused(t *testing.T) {
+	pool := openSQL(t)
+	for _, err := range []error{
+		errorOf(outbox.EmitSQL(ctx, pool, placed)), errorOf(outbox.ScheduleSQL(ctx, pool, placed, time.Unix(5e9, 0), "")),
+		outbox.CancelSQL(ctx, pool, "1"), outbox.CancelTimerSQL(ctx, pool, "o", "1", "none"),
+	} {
+		contains(t, fmt.Sprint(err), "call this function in a transaction")
+	}
 }
 
 func TestTheLogSaysThatAFailureIsRetried(t *testing.T) {

@@ -4,8 +4,6 @@ import (
 	"context"
 	"encoding/json"
 	"slices"
-	"strconv"
-	"strings"
 	"time"
 )
 
@@ -25,6 +23,11 @@ const (
 	slowAfter = time.Second
 	// Limits the list during a long outage. Heartbeats take the other sessions for frozen if they block anything.
 	mostAbandoned = 1000
+	// The judge acts only on two observations in a row, because an answer may have been on its way during one.
+	observationsKept = 2
+	// No transaction has this number. A process without live transactions sends it, because only a heartbeat finds
+	// the frozen processes that are retrying a message.
+	noTransaction = 0
 )
 
 // The lock finds a session behind a pooler, and the pid finds one whose handler has ended the transaction. The
@@ -80,8 +83,14 @@ type heartbeats struct {
 	abandoned []int32            // The numbers of aborted transactions, whose sessions may still hold locks.
 }
 
+// abandon remembers an aborted transaction. If the list is full, it forgets the oldest one.
 func (h *heartbeats) abandon(number int32) {
-	h.abandoned = append(h.abandoned[max(0, len(h.abandoned)+1-mostAbandoned):], number)
+	h.abandoned = appendKeepingLast(h.abandoned, number, mostAbandoned)
+}
+
+func appendKeepingLast[T any](list []T, item T, limit int) []T {
+	list = append(list, item)
+	return list[max(0, len(list)-limit):]
 }
 
 // hasAbandoned reports whether a lock may belong to one of our own dead connections, which is part of an outage.
@@ -91,6 +100,7 @@ func (w *watchdog) hasAbandoned() bool {
 	return len(w.heartbeats.abandoned) > 0
 }
 
+// isSlow reports whether a transaction needs heartbeats. One without a session has nothing that could be suspected.
 func (w *watchdog) isSlow(t *watch) bool {
 	return t.isLive() && t.session != nil && w.now-t.started >= slowAfter
 }
@@ -98,14 +108,18 @@ func (w *watchdog) isSlow(t *watch) bool {
 // scheduleHeartbeat starts a heartbeat if one is due. The caller holds the mutex.
 func (w *watchdog) scheduleHeartbeat() {
 	h := &w.heartbeats
-	if h.cancel != nil || w.now < h.next || (len(h.abandoned) == 0 && !w.any(w.isSlow)) {
+	isRunning := h.cancel != nil // A second one would take another connection from a server that is already slow.
+	isDue := w.now >= h.next
+	isNeeded := len(h.abandoned) > 0 || w.any(w.isSlow) // A loop whose transactions are quick sends none.
+	if isRunning || !isDue || !isNeeded {
 		return
 	}
 	ctx, cancel := context.WithCancel(untraced(context.Background()))
 	h.next, h.cancel = w.now+heartbeatInterval, cancel
 	h.ended = background(func() {
 		defer cancel()
-		if w.observe(ctx) {
+		// Without a connection, the second statement would only delay the next heartbeat.
+		if isReachable := w.observe(ctx); isReachable {
 			w.lookForFrozen(ctx)
 		}
 		w.mutex.Lock()
@@ -121,67 +135,90 @@ type observed struct {
 	Age     float64 `json:"age"`
 }
 
+// sessionStates is the answer to observeSQL, by the number of the transaction.
+type sessionStates map[int32]seen
+
+// of returns seenUnknown if the server has not answered, so that silence counts neither for nor against a session.
+func (s sessionStates) of(number int32) seen {
+	if state, found := s[number]; found {
+		return state
+	}
+	return seenUnknown
+}
+
 // observe tells each slow transaction what its session is doing. It returns whether the server has answered.
 func (w *watchdog) observe(ctx context.Context) bool {
-	request, waits := []observed{}, map[*watch]*wait{}
+	request, waits := w.sessionsToObserve()
+	var states sessionStates
+	answer, err := w.ask(ctx, observeSQL, request)
+	if err == nil {
+		err = json.Unmarshal([]byte(answer), &states)
+	}
+	if err != nil && ctx.Err() == nil {
+		w.config.Logger.Warn("cannot send a heartbeat", "error", err)
+	}
+	w.noteObservations(waits, states)
+	return !isDisconnection(err)
+}
+
+// sessionsToObserve lists the sessions of the slow and the abandoned transactions. It also returns the current wait of
+// each slow one, because the answer says nothing about a wait that begins after the question.
+func (w *watchdog) sessionsToObserve() ([]observed, map[*watch]*wait) {
 	w.mutex.Lock()
+	defer w.mutex.Unlock()
+	request, waits := []observed{}, map[*watch]*wait{}
 	for t := range w.open {
 		if w.isSlow(t) {
-			request, waits[t] = append(request, observed{t.number, t.backend, (w.now - t.started).Seconds()}), t.wait
+			request = append(request, observed{Number: t.number, Backend: t.backend, Age: (w.now - t.started).Seconds()})
+			waits[t] = t.wait
 		}
 	}
 	for _, number := range w.heartbeats.abandoned {
 		request = append(request, observed{Number: number})
 	}
-	w.mutex.Unlock()
+	return request, waits
+}
 
-	var sessions map[string]seen
-	answer, err := w.ask(ctx, observeSQL, request)
-	if err == nil {
-		err = json.Unmarshal([]byte(answer), &sessions)
-	}
-	if err != nil && ctx.Err() == nil {
-		w.config.Logger.Warn("cannot send a heartbeat", "error", err)
-	}
-	stateOf := func(number int32) seen {
-		if state, found := sessions[strconv.Itoa(int(number))]; found {
-			return state
-		}
-		return seenUnknown
-	}
-
+func (w *watchdog) noteObservations(waits map[*watch]*wait, states sessionStates) {
 	w.mutex.Lock()
 	defer w.mutex.Unlock()
 	for t, wait := range waits {
-		state := stateOf(t.number)
-		if wait.seen = append(wait.seen[max(0, len(wait.seen)-1):], state); state == seenWorking && !t.isAborted {
+		state := states.of(t.number)
+		wait.seen = appendKeepingLast(wait.seen, state, observationsKept)
+		// A working session shows that the database is alive, unless we have given up on it in the meantime.
+		if state == seenWorking && !t.isAborted {
 			t.noteAnswer()
 		}
 	}
 	// A transaction that was aborted in the meantime can be forgotten too, because no session returns.
-	w.heartbeats.abandoned = slices.DeleteFunc(w.heartbeats.abandoned, func(number int32) bool { return stateOf(number) == seenGone })
-	return !isDisconnection(err)
+	isGone := func(number int32) bool { return states.of(number) == seenGone }
+	w.heartbeats.abandoned = slices.DeleteFunc(w.heartbeats.abandoned, isGone)
+}
+
+// roll is the argument of terminateSQL. Its lists are never nil, which would be null in JSON and match no session.
+type roll struct {
+	Live      []int32 `json:"live"`
+	Abandoned []int32 `json:"abandoned"`
+}
+
+func (w *watchdog) takeRoll() roll {
+	w.mutex.Lock()
+	defer w.mutex.Unlock()
+	r := roll{Abandoned: append([]int32{}, w.heartbeats.abandoned...)}
+	for t := range w.open {
+		if t.isLive() {
+			r.Live = append(r.Live, t.number)
+		}
+	}
+	if len(r.Live) == 0 {
+		r.Live = []int32{noTransaction}
+	}
+	return r
 }
 
 // lookForFrozen terminates the sessions of a frozen process that blocks this one or is retrying a message.
 func (w *watchdog) lookForFrozen(ctx context.Context) {
-	var live []int32
-	w.mutex.Lock()
-	for t := range w.open {
-		if t.isLive() {
-			live = append(live, t.number)
-		}
-	}
-	if live == nil {
-		live = []int32{0}
-	}
-	request := map[string][]int32{"live": live, "abandoned": append([]int32{}, w.heartbeats.abandoned...)}
-	w.mutex.Unlock()
-
-	ended, err := w.ask(ctx, terminateSQL, request)
-	if err != nil && w.fallbacks.optional("inbox_heartbeat", err) == nil {
-		ended, err = w.ask(ctx, strings.Replace(terminateSQL, "postrider.inbox_heartbeat(number)", "generate_series(1, 0)", 1), request)
-	}
+	ended, err := w.ask(ctx, terminateSQL, w.takeRoll())
 	if err == nil && ended != "0" {
 		w.config.Logger.Warn("terminated " + ended + " database sessions of a frozen consumer")
 	} else if err != nil && ctx.Err() == nil {
@@ -189,6 +226,7 @@ func (w *watchdog) lookForFrozen(ctx context.Context) {
 	}
 }
 
+// ask runs one of the two statements in a transaction of its own, with the request as JSON.
 func (w *watchdog) ask(ctx context.Context, query string, request any) (string, error) {
 	encoded, _ := json.Marshal(request) // Numbers always have an encoding.
 	return w.fetch(probe{Context: ctx, limit: min(w.deadline(), heartbeatLimit)}, query, string(encoded))

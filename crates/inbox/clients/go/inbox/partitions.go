@@ -47,14 +47,14 @@ func (c *consumer[T]) checkPartitions(l *link) error {
 		return nil
 	}
 	if version, _ := l.connection.Properties["version"].(string); strings.HasPrefix(version, "3.") {
-		c.fallbacks.warnOnce("RabbitMQ 3 does not balance partitions: one replica reads them all, and another takes over when it stops")
+		c.warnOnce("RabbitMQ 3 does not balance partitions: one replica reads them all, and another takes over when it stops")
 	}
 	// Each one is checked, because subscribing to only some would use up deliveries of their messages.
 	for number := count; number >= 0; number-- {
 		queue := c.config.partition(number)
 		switch exists, err := l.hasQueue(queue); {
 		case replyCode(err) == amqp.AccessRefused:
-			c.fallbacks.warnOnce(fmt.Sprintf("the number of partitions cannot be checked: the user needs the configure "+
+			c.warnOnce(fmt.Sprintf("the number of partitions cannot be checked: the user needs the configure "+
 				"permission on %s to %s", c.config.partition(0), c.config.partition(count)))
 		case err != nil:
 			return err

@@ -33,6 +33,21 @@ func (r *reporter) reportConnected() {
 	}
 }
 
+// logReconnections logs the end of each outage. Only a consumer loop does so.
+func (r *reporter) logReconnections() {
+	publish := r.problems.publish
+	hadOutage := false // The mutex of the problems protects this.
+	r.problems.publish = func(status Status) {
+		publish(status)
+		if status.Reason == ReasonDatabase || status.Reason == ReasonBroker {
+			hadOutage = true
+		} else if hadOutage && status.Ready {
+			hadOutage = false
+			r.config.Logger.Warn("reconnected, and ready to handle messages")
+		}
+	}
+}
+
 // databaseWorks is called when a job has been claimed. That also ends the outage for the jobs that are still waiting.
 func (r *reporter) databaseWorks(claimed *job) {
 	r.problems.clearIf(func(p problem) bool {

@@ -52,10 +52,11 @@ func TestSQLAsksAboutACommitInATransaction(t *testing.T) {
 	equal(t, pool.Close(), nil)
 }
 
-func TestAHelperOpensATransactionOnAPool(t *testing.T) {
+func TestAHelperMarksItsQuery(t *testing.T) {
 	pool := stdlib.OpenDB(*expectRoutes(t, "postrider.", "transaction"))
-	equal(t, outbox.CancelTimerSQL(ctx, pool, t.Name(), "1", "idle"), nil)
-	equal(t, pool.Close(), nil)
+	tx := must(pool.Begin())
+	equal(t, outbox.CancelTimerSQL(ctx, tx, t.Name(), "1", "idle"), nil)
+	equal(t, tx.Rollback(), pool.Close())
 }
 
 func TestALeaseTakesOneExchange(t *testing.T) {

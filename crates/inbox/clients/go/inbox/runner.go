@@ -51,7 +51,7 @@ func newRunner[T any](inbox Inbox, database transactor[T], config Options) (*run
 		return nil, errors.New("the setting Queue must leave room for a partition's number within 255 bytes")
 	}
 	config = config.withDefaults()
-	c := &calls{inbox: inbox, config: config, fallbacks: fallbacks{logger: config.Logger}}
+	c := &calls{inbox: inbox, config: config}
 	_, c.ownPool = any(database).(*pool)
 	c.transact = func(ctx context.Context, work func(*watch) error) error {
 		return transactAndProve(ctx, c, database, func(_ T, t *watch) error { return work(t) })
@@ -83,8 +83,8 @@ func (r *runner[T]) warnOfStranded(ctx context.Context) {
 		r.config.Logger.Warn(warning)
 	case isUnreachable(err):
 		r.lookedForStranded.Store(false)
-	case queue != nil && r.fallbacks.optional("inbox_stranded", err) != nil:
-		r.config.Logger.Warn("cannot look for stranded messages", "error", err)
+	case queue != nil && err != nil: // Without RetryFor, the database need not have inbox_deferred.sql.
+		r.config.Logger.Warn("cannot look for stranded messages", "error", explain(err))
 	}
 }
 

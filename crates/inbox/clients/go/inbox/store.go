@@ -28,9 +28,8 @@ type failures struct{ *calls }
 func (failures) inOrder() bool { return false }
 
 func (f failures) start(ctx context.Context, c claim, alone bool) (string, error) {
-	answer, err := f.fetchImpatiently(ctx, selectStart+"postrider.inbox_start_attempt($1, $2, $3, $4, $5)",
+	return f.fetchImpatiently(ctx, selectStart+"postrider.inbox_start_attempt($1, $2, $3, $4, $5)",
 		f.inbox.Consumer, c.ID, min(f.config.Attempts, math.MaxInt32), alone, c.source)
-	return answer, f.fallbacks.optional("inbox_start_attempt", err)
 }
 
 func (f failures) save(ctx context.Context, j *job) (result, error) {
@@ -91,7 +90,7 @@ const cancelAttempt = "select postrider.inbox_cancel_attempt($1, $2, $3)::text"
 // probeInbox returns an error unless the inbox is usable. Unlike a trial claim, it writes nothing.
 func (c *calls) probeInbox(ctx context.Context) error {
 	_, err := c.fetch(untraced(ctx), cancelAttempt, c.inbox.Consumer, rand.Text(), c.inbox.Source)
-	return explain(c.fallbacks.optional("inbox_cancel_attempt", err))
+	return explain(err)
 }
 
 // setBaseline makes a message the next one of an aggregate that has no sequence number yet. A claim that is rolled
@@ -110,7 +109,7 @@ func (c *calls) setBaseline(ctx context.Context, j *job) error {
 	if isUnrepresentable(err) {
 		_, err = c.fetchImpatiently(ctx, query, c.inbox.Consumer, nil, aggregate, seq, c.inbox.Source)
 	}
-	if err = c.fallbacks.optional("inbox_set_baseline", err); err != nil && !isUnrepresentable(err) {
+	if err != nil && !isUnrepresentable(err) {
 		return err
 	}
 	j.hasBaseline = true

@@ -63,7 +63,7 @@ func supervise[T any](ctx context.Context, w *watchdog, database transactor[T], 
 		}
 		defer w.detach(s)
 		if supplied, isSQL := s.(*sqlSession); isSQL && supplied.inner == nil {
-			w.fallbacks.warnOnce("a connection that dies during a handler's statement may go unnoticed: " +
+			w.warnOnce("a connection that dies during a handler's statement may go unnoticed: " +
 				"the Database function should pass the library a *sql.Tx, or a struct that embeds one")
 		}
 		err := work(argument, t)

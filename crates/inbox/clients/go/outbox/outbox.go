@@ -6,8 +6,8 @@ import (
 	"context"
 	"database/sql"
 	"encoding/json"
+	"errors"
 	"fmt"
-	"log/slog"
 	"time"
 
 	"github.com/jackc/pgx/v5"
@@ -79,7 +79,7 @@ func EmitSQL(ctx context.Context, tx SQLTx, e Event) (string, error) {
 
 // EmitAtSQL is like [EmitAt], for database/sql and the ORMs that are built on it.
 func EmitAtSQL(ctx context.Context, tx SQLTx, e Event, dueAt time.Time) (string, error) {
-	return e.write(ctx, dueAt, nil, onSQL(ctx, tx, "an event was emitted"))
+	return e.write(ctx, dueAt, nil, onSQL(ctx, tx))
 }
 
 // Schedule sets a timer in the caller's transaction, replacing its pending event, and returns the new event's id.
@@ -90,7 +90,7 @@ func Schedule(ctx context.Context, tx pgx.Tx, e Event, dueAt time.Time, name str
 
 // ScheduleSQL is like [Schedule], for database/sql and the ORMs that are built on it.
 func ScheduleSQL(ctx context.Context, tx SQLTx, e Event, dueAt time.Time, name string) (string, error) {
-	return e.write(ctx, dueAt, &name, onSQL(ctx, tx, "an event was emitted"))
+	return e.write(ctx, dueAt, &name, onSQL(ctx, tx))
 }
 
 // CancelTimer cancels the pending event of a timer, if there is one, in the caller's transaction.
@@ -100,7 +100,7 @@ func CancelTimer(ctx context.Context, tx pgx.Tx, aggregateType, aggregateID, nam
 
 // CancelTimerSQL is like [CancelTimer], for database/sql and the ORMs that are built on it.
 func CancelTimerSQL(ctx context.Context, tx SQLTx, aggregateType, aggregateID, name string) error {
-	return onSQL(ctx, tx, "a timer was cancelled").scan(new(any), cancelTimer, aggregateType, aggregateID, name)
+	return onSQL(ctx, tx).scan(new(any), cancelTimer, aggregateType, aggregateID, name)
 }
 
 // Cancel cancels a scheduled event in the caller's transaction. An unknown or delivered event is ignored.
@@ -110,7 +110,7 @@ func Cancel(ctx context.Context, tx pgx.Tx, id string) error {
 
 // CancelSQL is like [Cancel], for database/sql and the ORMs that are built on it.
 func CancelSQL(ctx context.Context, tx SQLTx, id string) error {
-	return onSQL(ctx, tx, "an event was cancelled").scan(new(any), cancel, id)
+	return onSQL(ctx, tx).scan(new(any), cancel, id)
 }
 
 type rowQuery func(result any, query string, arguments ...any) error
@@ -125,14 +125,10 @@ func onPgx(ctx context.Context, tx pgx.Tx) rowQuery {
 	}
 }
 
-func onSQL(ctx context.Context, tx SQLTx, action string) rowQuery {
-	if _, isTransaction := tx.(interface{ Commit() error }); !isTransaction {
-		slog.WarnContext(ctx, action+" outside a transaction, so it commits even if your other writes do not")
-	}
+func onSQL(ctx context.Context, tx SQLTx) rowQuery {
 	return func(result any, query string, arguments ...any) error {
-		// A single connection may be inside the caller's transaction, which must not be committed here.
-		if pool, isPool := tx.(*sql.DB); isPool {
-			return routing.ScanInTransaction(ctx, pool, result, query, arguments...)
+		if _, isTransaction := tx.(interface{ Commit() error }); !isTransaction {
+			return errors.New("an event must commit with your other writes: call this function in a transaction")
 		}
 		return tx.QueryRowContext(ctx, routing.OnPrimary(query), arguments...).Scan(result)
 	}

@@ -6,7 +6,15 @@ import postrider.Inbox;
 import postrider.Message;
 import postrider.Processor;
 
-/** Example consumer: counts each message of a queue once, however often it is delivered. */
+/**
+ * Example consumer: counts each message of a queue once, however often it is delivered.
+ *
+ * <pre>
+ * mvn compile dependency:copy-dependencies -DoutputDirectory=jars
+ * export DATABASE_URL=postgres://... AMQP_URL=amqp://...
+ * java -cp 'jars/*:target/classes' examples/ReportWorker.java QUEUE
+ * </pre>
+ */
 public final class ReportWorker {
     static void work(Message message, Connection database) throws SQLException {
         try (var update = database.createStatement()) {

@@ -68,7 +68,7 @@ export async function consume<T>(
   const { reporter } = runner;
   for (const line of [...pool.warnings, ...queue.warnings]) reporter.warnOnce(line);
   const { watchdog } = runner.calls;
-  const health = new Health(options.status ?? new Status(), reporter.metrics);
+  const health = new Health(options.status ?? new Status(), reporter.metrics, reporter);
   reporter.health = health;
   const park = (job: Delivery) => queue.park(job.delivery, inbox.consumer, job.rejection());
 

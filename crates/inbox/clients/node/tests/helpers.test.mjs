@@ -56,7 +56,9 @@ test('emit joins the transaction', async (t) => {
 test('emit takes a due time and can be cancelled', async (t) => {
   const db = await connect(t);
   const dueAt = new Date('2100-01-01T00:00:00Z');
+  await db.query('begin');
   const id = await emit(db, { aggregateType: 'o', aggregateId: 1, eventType: 'due', payload: {}, dueAt });
+  await db.query('commit');
   const { rows } = await db.query('select due_at from postrider.outbox where id = $1', [id]);
   assert.deepEqual(rows, [{ due_at: dueAt }]);
   await db.query('begin');
@@ -233,13 +235,19 @@ test('a payload keeps big integers, and a delay uses the clock of the database',
   ]);
 });
 
-test('every helper that writes warns outside a transaction', async (t) => {
-  const db = await connect(t);
-  const warn = t.mock.method(process, 'emitWarning', () => {});
-  await cancel(db, await schedule(db, { ...placed, delayMs: 1000 }));
-  await cancelTimer(db, 'o', 1, 'placed');
-  const calls = warn.mock.calls.map((call) => call.arguments[0].split(' ')[0]);
-  assert.deepEqual(calls, ['schedule', 'cancel', 'cancelTimer']);
+test('every helper that writes is refused outside a transaction', async (t) => {
+  const pool = new pg.Pool({ connectionString: databaseUrl });
+  t.after(() => pool.end());
+  for (const db of [await connect(t), pool]) {
+    for (const call of [
+      () => emit(db, placed),
+      () => schedule(db, { ...placed, delayMs: 1000 }),
+      () => cancel(db, 'E-1'),
+      () => cancelTimer(db, 'o', 1, 'placed'),
+    ]) {
+      await assert.rejects(call, /must commit with your other writes: call it in a transaction/);
+    }
+  }
 });
 
 test("a handler's transaction is refused after its end", async (t) => {

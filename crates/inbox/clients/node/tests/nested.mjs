@@ -153,23 +153,25 @@ for (const driver of Object.keys(DRIVERS)) {
     for (const [name, write] of Object.entries({
       row: (tx) => insert(tx, 'own'),
       'row from a WITH query': (tx) => tx.execute("with it as (insert into written values ('own')) select 1"),
+      'row from a function': (tx) => tx.execute('select pg_temp.write()'),
       event: (tx) => emit(tx, { aggregateType: 'a', aggregateId: 'b', eventType: 'c', payload: {} }),
     })) {
       it(`a step that undoes the handler's ${name} before that returns fails the attempt`, async (t) => {
-        const { handle } = await open(t, driver);
+        const { db, handle } = await open(t, driver);
+        await db.execute(`create function pg_temp.write() returns void language sql
+          as $$ insert into written values ('own') $$`);
         await assert.rejects(handle(beside(write)), OVERLAPPED);
       });
     }
 
-    it('a handler may read beside a step that rolls back', async (t) => {
+    it('a handler may read beside a step that succeeds, and after one that has rolled back', async (t) => {
       const { handle, written } = await open(t, driver);
-      for (const read of [
-        '/* a */ -- b\n select 1',
-        'with it as (select 1) select * from it',
-        'show timezone',
-      ])
-        await handle(beside((tx) => tx.execute(read)));
-      assert.deepEqual(await written(), []);
+      await handle(async (tx) => {
+        await Promise.all([tx.transaction((inner) => insert(inner, 'step')), tx.execute('select 1')]);
+        await tx.transaction(LATE_STEPS.fails).catch(ignore);
+        await tx.execute('select 1');
+      });
+      assert.deepEqual(await written(), ['step']);
     });
 
     it("a write that closely follows a step's failure is kept, or fails the attempt", async (t) => {

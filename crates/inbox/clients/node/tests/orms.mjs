@@ -189,6 +189,18 @@ test('a connection that is lost at BEGIN goes back', { skip: isPrisma }, async (
   await small.end();
 });
 
+test('Drizzle may emit on a client that has begun a transaction', { skip: isPrisma }, async (t) => {
+  const client = await pool.connect();
+  t.after(() => client.release(true));
+  const db = (await import('drizzle-orm/node-postgres')).drizzle(client);
+  const event = { aggregateType: 'o', aggregateId: 1, eventType: 'placed', payload: {} };
+  await assert.rejects(emit(db, event), /call it in a transaction/);
+  await client.query('begin');
+  const id = await emit(db, event);
+  assert.equal((await client.query('select from postrider.outbox where id = $1', [id])).rowCount, 1);
+  await client.query('rollback');
+});
+
 test('a wrong argument is named', async () => {
   const event = { aggregateType: 'o', aggregateId: 1, eventType: 'placed', payload: {} };
   for (const wrong of [undefined, {}, 'url']) {

@@ -67,6 +67,16 @@ run('postgres', parseDatabaseUrl, (target, { hosts, user, password, database, op
   for (const [name, value] of Object.entries(options)) assert.equal(actual[name], value, name);
 });
 
+test('TLS is only preferred if nothing chooses a mode', (t) => {
+  const prefers = (query) => parseDatabaseUrl(`postgres://app@db/shop${query}`).prefersTls;
+  assert.equal(prefers(''), true);
+  for (const query of ['?sslmode=disable', '?sslmode=verify-full', '?ssl=true', '?sslrootcert=system'])
+    assert.equal(prefers(query), false, query);
+  t.after(() => delete process.env.PGSSLMODE);
+  process.env.PGSSLMODE = 'verify-full';
+  assert.equal(prefers(''), false);
+});
+
 run('amqp', parseAmqpUrls, (brokers, row) => {
   const actual = brokers.map(({ address, servername }) => ({
     host: address.hostname,

@@ -10,8 +10,9 @@ from psycopg import Connection
 from ._database import sql
 from ._database.adapters import as_psycopg, as_transaction, binding_cursor
 from ._database.routing import on_primary
-from ._model import Inbox, LeaseVerdict, Message, as_inbox, describe_failure
+from ._model import Inbox, LeaseVerdict, Message, as_inbox
 from ._outbox import events
+from ._redaction import describe_failure
 
 
 def emit(
@@ -34,14 +35,14 @@ def emit(
     """
     statement = events.emit(aggregate_type, aggregate_id, event_type, payload, columns | {"due_at": due_at})
     transaction = as_transaction(connection)
-    sql.warn_outside_transaction(transaction.autocommits(), "emit")
+    sql.require_transaction(transaction.autocommits(), "emit")
     return UUID(transaction.fetch(*statement))
 
 
 def cancel(connection: Any, event_id: UUID | str) -> None:
     """Cancels a scheduled event in the caller's transaction. An unknown or delivered event is ignored."""
     statement, transaction = events.cancel(event_id), as_transaction(connection)
-    sql.warn_outside_transaction(transaction.autocommits(), "cancel")
+    sql.require_transaction(transaction.autocommits(), "cancel")
     transaction.fetch(*statement)
 
 
@@ -64,7 +65,7 @@ def schedule(
     named = columns | {"due_at": due_at, "name": name}
     statement = events.emit(aggregate_type, aggregate_id, event_type, payload, named, "schedule")
     transaction = as_transaction(connection)
-    sql.warn_outside_transaction(transaction.autocommits(), "schedule")
+    sql.require_transaction(transaction.autocommits(), "schedule")
     return UUID(transaction.fetch(*statement))
 
 
@@ -74,7 +75,7 @@ def cancel_timer(connection: Any, aggregate_type: str, aggregate_id: str | int |
         events.cancel_timer(aggregate_type, aggregate_id, name),
         as_transaction(connection),
     )
-    sql.warn_outside_transaction(transaction.autocommits(), "cancel_timer")
+    sql.require_transaction(transaction.autocommits(), "cancel_timer")
     transaction.fetch(*statement)
 
 
@@ -84,7 +85,7 @@ def claim(connection: Any, inbox: Inbox | str, message: Message) -> bool:
     Returns False if it was already handled. Raises `RejectedError` if it must not be acknowledged.
     """
     inbox, transaction = as_inbox(inbox), as_transaction(connection)
-    sql.require_transaction(transaction.autocommits())
+    sql.require_transaction(transaction.autocommits(), "claim")
     query, parameters = sql.claim(sql.claim_arguments(inbox, message))
     return sql.should_process(transaction.fetch(on_primary(query), parameters))
 

@@ -178,11 +178,3 @@ def describe(error: BaseException) -> str:
     except Exception:  # The failure must be counted even if the error's `__str__` is broken.
         text = type(error).__qualname__
     return text.replace("\0", " ").encode(errors="replace").decode()
-
-
-def describe_failure(error: BaseException) -> str:
-    """Like `describe`, beginning with the error's type, because a text such as "'currency'" says little."""
-    name, text = type(error).__name__, describe(error)
-    if isinstance(error, PoisonError):
-        return text
-    return name if text in (name, f"{name}()") else f"{name}: {text}"

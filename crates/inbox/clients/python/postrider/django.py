@@ -15,6 +15,7 @@ from ._database.adapters import fetch_at_once, library_cleanup, unexpected
 from ._database.django_leftovers import Leftovers
 from ._database.routing import in_one_message
 from ._model import asks_to_exit
+from ._redaction import redacted
 from ._telemetry.log import log
 
 #: The process that owns the connections of an alias that the library has not used yet.
@@ -77,7 +78,7 @@ def _run_hooks(hooks: list[tuple[Any, ...]]) -> None:
         except BaseException as error:
             if asks_to_exit(error):
                 raise
-            log.exception("an on_commit hook failed after its message was committed")
+            log.error("an on_commit hook failed after its message was committed", exc_info=redacted(error))
             if not any(robust):
                 return
 

@@ -16,7 +16,9 @@ from sqlalchemy.orm import Session, SessionTransaction, scoped_session, sessionm
 from ._database import current, errors, generators
 from ._database.adapters import ATTEMPT_ENDED, library_cleanup, unexpected
 from ._database.cursors import ServerCursors
+from ._database.sqlalchemy_guards import Guard, guard_commits
 from ._model import asks_to_exit
+from ._redaction import redacted
 from ._telemetry.log import log
 
 # The session's own commit() and rollback() then act on a savepoint.
@@ -70,7 +72,8 @@ class Transaction:
         lent = _LentSession(session, self._waiting)
         try:
             with self._callers.admitting_all(), _current(registry, session), _ending_generators():
-                yield session
+                with lent.guard.watching():
+                    yield session
                 lent.finish(session)
         finally:
             lent.take_back(session)
@@ -85,6 +88,7 @@ class Database:
         if not isinstance(engine, Engine):
             raise unexpected("an Engine, or a sessionmaker or scoped_session that is bound to one", source)
         self._engine = engine
+        guard_commits(engine)
         _leave_inherited_pool(engine)
 
     @contextmanager
@@ -167,6 +171,7 @@ class _LentSession:
         self._options = cast(Connection, session.bind).get_execution_options()
         self._waiting = waiting
         self._finished = False
+        self.guard = Guard(session, cast(Connection, session.bind))
         events = cast(Any, session.dispatch)
         self._listeners = events.after_commit.for_modify(events)
         if waiting is not None:
@@ -204,7 +209,8 @@ class _LentSession:
         except BaseException as error:
             if asks_to_exit(error):
                 raise
-            log.exception("an after_commit listener failed after its message was committed")
+            text = "an after_commit listener failed after its message was committed"
+            log.error(text, exc_info=redacted(error))
         finally:
             self._swap_options()
             vars(session)["get_bind"] = _refuse

@@ -159,6 +159,10 @@ class Django(unittest.TestCase):
         with ThreadPoolExecutor(4) as threads:
             self.assertEqual(list(threads.map(work, range(8))), [("process", None)] * 8)
 
+    def test_emit_needs_an_atomic_block(self) -> None:
+        with self.assertRaisesRegex(RuntimeError, "emit must commit with your other writes"):
+            postrider.emit(connections["default"], "order", 1, "placed", {})
+
     def test_installing_beside_psycopg2_gives_a_warning(self) -> None:
         with tempfile.TemporaryDirectory() as folder:
             Path(folder, "psycopg2.py").touch()

@@ -60,10 +60,23 @@ class Blocking(unittest.IsolatedAsyncioTestCase):
         with self.assertRaises(psycopg.errors.NotNullViolation):
             await result(self.api.emit(self.db, "order", None, "placed", {}))
 
+    async def test_writing_outside_a_transaction_is_refused(self) -> None:
+        key = str(uuid4())
+        for write in (
+            lambda: self.api.emit(self.db, "order", key, "placed", {}),
+            lambda: self.api.schedule(self.db, "order", key, "idle", {}, timedelta(hours=1)),
+            lambda: self.api.cancel(self.db, key),
+            lambda: self.api.cancel_timer(self.db, "order", key, "idle"),
+        ):
+            with self.assertRaisesRegex(RuntimeError, "call it in a transaction"):
+                await result(write())
+        self.assertEqual(await self.sql("select id from postrider.outbox where aggregate_id = %s", key), [])
+
     async def test_emit_takes_a_due_time_and_can_be_cancelled(self) -> None:
         due_at = datetime(2100, 1, 1, tzinfo=timezone.utc)
-        with self.assertWarnsRegex(RuntimeWarning, "outside a transaction"):
-            event = await result(self.api.emit(self.db, "order", 42, "reminder", {}, due_at=due_at))
+        await self.sql("begin")
+        event = await result(self.api.emit(self.db, "order", 42, "reminder", {}, due_at=due_at))
+        await self.sql("commit")
         rows = await self.sql("select due_at from postrider.outbox where id = %s", event)
         self.assertEqual(rows, [{"due_at": due_at}])
         await self.sql("begin")
@@ -126,12 +139,6 @@ class Blocking(unittest.IsolatedAsyncioTestCase):
             event = await result(self.api.emit(self.db, "order", key, "placed", {}))
             rows = await self.sql("select aggregate_id from postrider.outbox where id = %s", event)
             self.assertEqual(rows, [{"aggregate_id": str(key)}])
-
-    async def test_cancelling_outside_a_transaction_warns(self):
-        with self.assertWarnsRegex(RuntimeWarning, "cancel was called outside"):
-            await result(self.api.cancel(self.db, uuid4()))
-        with self.assertWarnsRegex(RuntimeWarning, "cancel_timer was called outside"):
-            await result(self.api.cancel_timer(self.db, "cart", 1, "idle"))
 
     async def test_the_trace_goes_from_emit_to_the_handler(self) -> None:
         await self.sql("begin")

@@ -60,7 +60,7 @@ pub(crate) async fn connect_database(url: &str) -> Result<Database, BoxError> {
             Err(error) => last_error = error,
         }
     }
-    Err(match postrider_credentials::internal::advice_for(&*last_error) {
+    Err(match postrider_credentials::advice_for(&*last_error) {
         Some(advice) => format!("{}; {advice}", describe(&*last_error)).into(),
         None => last_error,
     })
@@ -108,7 +108,7 @@ pub(crate) fn client_config(settings: &Settings, host: &Host) -> Config {
         // On Unix, the driver takes a host that begins with a slash for the directory of a socket.
         Host::Unix(folder, port) => config.host(folder.to_string_lossy()).port(*port),
     };
-    let keepalive = postrider_credentials::internal::Keepalive::from_settings(settings);
+    let keepalive = postrider_credentials::Keepalive::from_settings(settings);
     config.user(&settings.user).dbname(&settings.database).keepalives(keepalive.enabled);
     config.channel_binding(match settings.get("channel_binding") {
         Some("disable") => ChannelBinding::Disable,
@@ -169,6 +169,7 @@ mod tests {
             (&format!("sslmode=require&sslrootcert={root}&channel_binding=require"), None),
             (&format!("sslmode=verify-ca&{other_name}"), None),
             (&format!("sslmode=require&{other_name}"), Some("not valid for name")),
+            (&other_name, Some("not valid for name")),
             // The system does not trust the test authority.
             ("sslmode=require", Some("UnknownIssuer")),
             ("sslmode=disable", Some("no encryption")),

@@ -301,7 +301,9 @@ fn summarize(span: &Span, event: &Event, failure: HandleError) -> HandleError {
         let summary = wrap(Summary::of(&**error).into());
         // A subscriber would follow a cycle of sources for ever.
         let is_finite = chain(&**error).count() < MAX_SOURCES;
-        clean_up(|| trace_failure(span, event, if is_finite { &failure } else { &summary }));
+        // A driver's error can contain the failing row.
+        let is_printable = is_finite && sqlstate(&**error).is_empty();
+        clean_up(|| trace_failure(span, event, if is_printable { &failure } else { &summary }));
         summary
     }));
     summary.unwrap_or_else(|payload| wrap(Panic::of("the handler's error", &*payload).into()))

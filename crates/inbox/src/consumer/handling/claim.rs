@@ -19,6 +19,10 @@ use crate::inbox::{CLAIM, Inbox, Parameters, Verdict, content_sha256};
 /// The parameters are those of [`CLAIM`], followed by the number of a deferred message.
 const CLAIM_IN_ORDER: &str = "select postrider.inbox_claim_in_order($1, $2, $3, null, $4, $5, $6, $7, $8)";
 
+/// Refuses an inbox before version 11, which added this function. The server resolves the name when it parses a
+/// statement, so nothing runs on such an inbox.
+pub(super) const SUPPORTED_INBOX: &str = "where 'postrider.inbox_require_writable'::regproc is not null";
+
 /// Adds one character to a setting for each claim. A rollback to a savepoint undoes that together with the claim.
 const COUNT_CLAIM: &str =
     "set_config('postrider.claims', concat(current_setting('postrider.claims', true), '.'), true) <> ''";
@@ -201,7 +205,9 @@ impl<'a> Claim<'a> {
         ];
         let (call, parameters) =
             if self.in_order { (CLAIM_IN_ORDER, parameters) } else { (CLAIM, &parameters[..7]) };
-        let call = format!("{call} as verdict, pg_backend_pid(), set_config('lock_timeout', '0', true)");
+        let call = format!(
+            "{call} as verdict, pg_backend_pid(), set_config('lock_timeout', '0', true) {SUPPORTED_INBOX}"
+        );
         let row = transaction.query_one(&call, parameters).await?;
         transaction.set_backend(row.try_get("pg_backend_pid")?);
         Ok(Claimed::parse(row.try_get("verdict")?)?)

@@ -11,7 +11,6 @@ use super::baseline::set_baseline;
 use super::claim::Claim;
 use super::result::StepResult;
 use crate::consumer::Settings;
-use crate::consumer::database::fallbacks::Fallbacks;
 use crate::consumer::errors::{BoxError, Crowded, Unanswered, describe};
 use crate::consumer::stop::Stop;
 use crate::consumer::telemetry::status::{Health, Problem};
@@ -27,7 +26,6 @@ pub(crate) struct Liveness {
     settings: Arc<Settings>,
     inbox: Inbox,
     connections: Arc<Connections>,
-    fallbacks: Arc<Fallbacks>,
     health: Health,
     stop: Stop,
     /// The ids for which the inbox has a note that this consumer has started an attempt.
@@ -39,7 +37,6 @@ impl Liveness {
         settings: &Arc<Settings>,
         inbox: &Inbox,
         connections: &Arc<Connections>,
-        fallbacks: &Arc<Fallbacks>,
         health: &Health,
         stop: &Stop,
     ) -> Self {
@@ -47,7 +44,6 @@ impl Liveness {
             settings: Arc::clone(settings),
             inbox: inbox.clone(),
             connections: Arc::clone(connections),
-            fallbacks: Arc::clone(fallbacks),
             health: health.clone(),
             stop: stop.clone(),
             noted: Mutex::default(),
@@ -75,9 +71,7 @@ impl Liveness {
         let consumer = self.inbox.consumer();
         let parameters: &Parameters<'_> =
             &[(&consumer, Type::TEXT), (&id, Type::TEXT), third, (&alone, Type::BOOL)];
-        let Some(row) = self.fallbacks.optional(loan.call_impatiently(call, parameters).await)? else {
-            return Ok(None);
-        };
+        let row = loan.call_impatiently(call, parameters).await?;
         Ok(match row.try_get("verdict")? {
             "alone" => Some(StepResult::Suspect),
             "defer" => Some(StepResult::Behind),
@@ -123,8 +117,7 @@ impl Liveness {
 
     async fn cancel_attempt(&self, loan: &mut Loan<'_>, id: &str) -> Result<(), BoxError> {
         let call = "select postrider.inbox_cancel_attempt($1, $2)::text";
-        let answer = loan.call(call, &[(&self.inbox.consumer(), Type::TEXT), (&id, Type::TEXT)]).await;
-        self.fallbacks.optional(answer).map(drop)
+        loan.call(call, &[(&self.inbox.consumer(), Type::TEXT), (&id, Type::TEXT)]).await.map(drop)
     }
 
     /// Keeps the attempts that a session has left unfinished from being counted as crashes.

@@ -58,6 +58,8 @@ struct State {
     watchdog: Option<Problem>,
     /// When the database was first found unusable without a break, and for how long it had been so by then.
     unable: Option<(Instant, Duration)>,
+    /// Whether a server has been unusable since the consumer was last ready.
+    had_outage: bool,
 }
 
 impl Problem {
@@ -145,7 +147,14 @@ impl Health {
         state.unable = state
             .database_problem()
             .map(|_| state.unable.unwrap_or_else(|| (Instant::now(), Duration::ZERO)));
-        self.metrics.connected(state.status().is_ready());
+        let status = state.status();
+        self.metrics.connected(status.is_ready());
+        state.had_outage |= matches!(status.reason(), Some(NotReady::Database | NotReady::Broker));
+        let has_reconnected = status.is_ready() && std::mem::take(&mut state.had_outage);
+        drop(state); // The application's subscriber may read the status.
+        if has_reconnected {
+            tracing::warn!("reconnected, and ready to handle messages");
+        }
         result
     }
 }

@@ -28,8 +28,6 @@ const GRACE: Duration = Duration::from_secs(5);
 pub(crate) struct Profile {
     /// The `SET LOCAL` statements that start each transaction.
     pub(crate) overrides: String,
-    /// Whether handlers must run in READ COMMITTED, because the inbox is too old for the session's default.
-    pub(crate) read_committed: bool,
 }
 
 pub(crate) struct Connections {

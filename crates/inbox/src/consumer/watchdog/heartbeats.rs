@@ -16,7 +16,6 @@ use super::judge::Seen;
 use super::loan::Loan;
 use super::patrol::{Question, TICK};
 use super::watch::Purpose;
-use crate::consumer::database::fallbacks::Fallbacks;
 use crate::consumer::errors::{BoxError, describe, is_disconnect};
 
 /// `postrider.inbox_heartbeat` allows 20 seconds.
@@ -71,12 +70,11 @@ from login";
 /// Sends the heartbeats for the transactions on a consumer's connections.
 pub(crate) struct Heartbeats {
     connections: Arc<Connections>,
-    fallbacks: Arc<Fallbacks>,
 }
 
 impl Heartbeats {
-    pub(crate) fn new(connections: &Arc<Connections>, fallbacks: &Arc<Fallbacks>) -> Self {
-        Self { connections: Arc::clone(connections), fallbacks: Arc::clone(fallbacks) }
+    pub(crate) fn new(connections: &Arc<Connections>) -> Self {
+        Self { connections: Arc::clone(connections) }
     }
 
     /// Sends heartbeats while a transaction is slow or has been abandoned, until it is cancelled.
@@ -99,18 +97,7 @@ impl Heartbeats {
     /// Terminates the sessions of a frozen process that blocks this one or is retrying a message.
     pub(crate) async fn look_for_frozen(&self, loan: &mut Loan<'_>) {
         let roll = self.connections.watchdog.roll();
-        let terminate = async {
-            if let Some(sessions) = self.fallbacks.optional(call(loan, TERMINATE, &roll).await)? {
-                return Ok(sessions);
-            }
-            call(
-                loan,
-                &TERMINATE.replace("postrider.inbox_heartbeat(number)", "generate_series(1, 0)"),
-                &roll,
-            )
-            .await
-        };
-        match terminate.await {
+        match call(loan, TERMINATE, &roll).await {
             Ok(sessions) if sessions == "0" => {}
             Ok(sessions) => {
                 tracing::warn!(%sessions, "terminated the database sessions of a frozen consumer");

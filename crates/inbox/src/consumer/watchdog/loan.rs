@@ -14,7 +14,6 @@ use super::judge::{Phase, Waiting};
 use super::transaction::{GUARD, State, Transaction, Usage};
 use super::watch::Purpose;
 use crate::consumer::database::driver::{RawConnection, Row};
-use crate::consumer::database::fallbacks::{Fallbacks, NEEDS_NEWER_INBOX};
 use crate::consumer::errors::{BoxError, is_disconnect, is_read_only};
 use crate::inbox::Parameters;
 
@@ -105,7 +104,7 @@ impl Loan<'_> {
 
     /// Begins a transaction that a handler cannot commit. Its claim has to reset `lock_timeout`.
     pub(crate) async fn begin_guarded(&mut self, lock_wait: Duration) -> Result<Transaction<'_>, BoxError> {
-        self.begin(self.profile.read_committed, &(set_timeout("lock_timeout", lock_wait) + GUARD)).await
+        self.begin(false, &(set_timeout("lock_timeout", lock_wait) + GUARD)).await
     }
 
     /// Resolves [`State::GivenUp`]. If the server still has the transaction, the handler cannot have written outside it,
@@ -152,8 +151,6 @@ impl Loan<'_> {
         let mut transaction = self.begin(true, "").await?;
         let timeouts = transaction.query_one(DISABLE_TIMEOUTS, &[(&is_shared, Type::BOOL)]).await?;
         let mut overrides: String = timeouts.try_get("statements")?;
-        let read_committed =
-            Fallbacks::needs_read_committed(&transaction.query_one(NEEDS_NEWER_INBOX, &[]).await?)?;
         // Not every platform supports this setting.
         match transaction.execute(DETECT_DISCONNECT).await {
             Ok(_) => overrides.push_str(DETECT_DISCONNECT),
@@ -161,7 +158,7 @@ impl Loan<'_> {
             Err(error) => tracing::debug!("failed to set client_connection_check_interval: {error}"),
         }
         transaction.roll_back().await?;
-        Ok(Profile { overrides, read_committed })
+        Ok(Profile { overrides })
     }
 }
 

@@ -17,7 +17,7 @@ pub(super) async fn failures_are_retried_with_backoff_and_then_parked(env: &Test
         "{parked:?}"
     );
     // The pauses are 100 and 200 ms, less jitter. A slow machine only makes them longer.
-    let retried = "select (attempts, last_error like '%out of stock%', completed_at - received_at > '200 ms')
+    let retried = "select (attempts, last_error is null, completed_at - received_at > '200 ms')
         from postrider.inbox where message_id = 'E-1'";
     assert_eq!(env.text(retried).await?, "(3,t,t)");
     env.expect_handled("E-1").await

@@ -8,7 +8,7 @@ use testenv::{LIMIT, eventually};
 use tokio::time::sleep;
 
 use crate::env::{TestEnv, aggregate, message, typed};
-use crate::loops::{Loop, Subject};
+use crate::loops::Subject;
 
 fn sleeping(id: &str, milliseconds: u32) -> Message {
     Message { body: milliseconds.to_string().into(), ..typed(id, "sleep") }
@@ -133,18 +133,8 @@ pub(super) async fn a_classic_queue_works_with_a_prefetch(subject: Subject) -> R
     env.expect_handled("a b c d").await
 }
 
-pub(super) async fn the_inbox_of_the_previous_release_and_a_second_broker_url_work(
-    subject: Subject,
-) -> Result<()> {
+pub(super) async fn a_second_broker_url_works(subject: Subject) -> Result<()> {
     let env = TestEnv::new().await?;
-    // Older claims also ignore postrider.any_isolation.
-    env.execute(
-        "drop function postrider.inbox_start_attempt, postrider.inbox_cancel_attempt, postrider.inbox_heartbeat,
-             postrider.inbox_guard, postrider.inbox_set_baseline, postrider.inbox_claim_in_order;
-         alter function postrider.inbox_claim set postrider.any_isolation = off;
-         alter role ROLE set default_transaction_isolation = serializable",
-    )
-    .await?;
     let down = testenv::Link::start(env.scope.addresses().rabbitmq_port, testenv::Protocol::Amqp)?;
     down.refuse().await?;
     let blocker = env.block_handler().await?;
@@ -157,9 +147,17 @@ pub(super) async fn the_inbox_of_the_previous_release_and_a_second_broker_url_wo
     consumer.broker.cut().await?;
     sleep(Duration::from_secs(1)).await;
     blocker.batch_execute("commit").await?;
-    // The Rust driver does not collect the log.
-    if subject.kind != Loop::Rust {
-        consumer.wait_line("handlers run in READ COMMITTED").await?;
-    }
     env.expect_handled("E-1").await
+}
+
+pub(super) async fn an_error_leaves_no_row_data_in_the_log_or_the_inbox(subject: Subject) -> Result<()> {
+    let env = TestEnv::new().await?;
+    let consumer = subject.deferring().start(&env).await?;
+    env.send([typed("E-1", "fail")]).await?;
+    consumer.wait_logged("out of stock").await?;
+    env.wait_until("select count(last_error) = 1 from postrider.inbox_deferred").await?;
+    let stored = env.text("select last_error from postrider.inbox_deferred").await?;
+    assert!(stored.contains("out of stock") && !stored.contains("4111-1111"), "{stored}");
+    assert_eq!(consumer.count_logged("4111-1111"), 0, "{:?}", consumer.log());
+    Ok(())
 }

@@ -20,6 +20,7 @@ mod sessions;
 mod standby;
 mod status;
 mod synchronous_commit;
+mod tls;
 mod verdicts;
 mod workers;
 
@@ -89,6 +90,7 @@ side_by_side! {
     partitions::deferred_messages_survive_changes_of_the_partitions,
     replicas::replicas_share_the_partitions_and_keep_the_order,
     status::the_status_says_why_a_loop_is_not_consuming,
+    status::an_old_inbox_is_refused_until_it_is_upgraded,
     outages::a_database_outage_or_a_missing_inbox_costs_no_delivery,
     outages::a_missing_parking_queue_costs_no_delivery,
     outages::a_long_database_outage_costs_one_delivery,
@@ -115,7 +117,8 @@ side_by_side! {
     handlers::a_frozen_process_is_replaced_and_a_slow_one_is_not,
     handlers::the_consumer_timeout_does_not_reorder_an_aggregate,
     handlers::a_classic_queue_works_with_a_prefetch,
-    handlers::the_inbox_of_the_previous_release_and_a_second_broker_url_work,
+    handlers::a_second_broker_url_works,
+    handlers::an_error_leaves_no_row_data_in_the_log_or_the_inbox,
     round_trips::a_message_needs_two_round_trips_besides_its_handler,
     workers::faults_have_the_same_results_in_every_mode,
     workers::faults_have_the_same_results_in_every_mode_through_a_pooler,

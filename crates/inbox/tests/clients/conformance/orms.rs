@@ -175,13 +175,5 @@ pub(crate) async fn check_example(project: &Project, requests: usize) -> Result<
 
     let counted = round_trips::count(&env, &database, requests).await?;
     assert!(counted <= requests, "{counted} requests");
-
-    let total = env.text("select counter + 3 from report").await?;
-
-    // The inbox of 0.2.0 does not have this function.
-    env.execute("drop function postrider.inbox_guard").await?;
-    env.send(["E-3", "E-4", "E-5"].map(message)).await?;
-    env.wait_until("select count(*) = 1 from postrider.inbox where message_id = 'E-5'").await?;
-    assert_eq!(env.text(totals).await?, format!("{total} {total} {attempts}"));
     example.stop().await
 }

@@ -40,7 +40,7 @@ pub(super) async fn replicas_share_the_partitions_and_keep_the_order(subject: Su
     service.finish().await
 }
 
-/// A deployment replaces a replica of an earlier release with one of today's, and is then rolled back.
+/// A deployment replaces a replica of the latest release with one of today's, and is then rolled back.
 pub(super) async fn check_deployment(released: Subject) -> Result<()> {
     let env = TestEnv::new().await?;
     let url = env.scope.amqp_url();

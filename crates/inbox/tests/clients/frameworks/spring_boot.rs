@@ -66,7 +66,7 @@ impl Service {
 }
 
 #[tokio::test]
-async fn with_the_loop() -> Result<()> {
+pub(crate) async fn with_the_loop() -> Result<()> {
     check("Spring Boot").await
 }
 

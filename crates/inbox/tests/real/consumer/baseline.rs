@@ -3,7 +3,7 @@
 use anyhow::Result;
 use postrider_inbox::{Inbox, Message, Verdict};
 
-use super::fixture::{TestEnv, TestHandler, sequenced};
+use super::fixture::TestEnv;
 
 /// Returns the verdicts for the numbers 6 and 5 of an aggregate, without committing anything.
 async fn verdicts(env: &mut TestEnv, inbox: &Inbox, aggregate: &str) -> Result<Vec<Verdict>> {
@@ -31,22 +31,5 @@ async fn the_helpers_set_the_baseline_unless_it_is_fixed() -> Result<()> {
         inbox.record_failure_sqlx(&mut connection, failed("b"), "no paper").await?;
         assert_eq!(verdicts(&mut env, &inbox, "b").await?, [Verdict::Early, Verdict::Process]);
     }
-
-    env.sql.batch_execute("drop function postrider.inbox_set_baseline").await?;
-    assert!(inbox.record_failure(&env.sql, failed("c"), "no paper").await?.is_some());
-    #[cfg(feature = "sqlx")]
-    assert!(inbox.record_failure_sqlx(&mut connection, failed("c"), "no paper").await?.is_some());
-    Ok(())
-}
-
-#[tokio::test]
-async fn the_loop_parks_with_an_inbox_that_cannot_set_a_baseline() -> Result<()> {
-    let mut env = TestEnv::new("old baseline").await?;
-    env.settings.check_sequence = true;
-    env.sql.batch_execute("drop function postrider.inbox_set_baseline").await?;
-    env.publish(vec![sequenced("o", 1, "poison")]).await?;
-    let _running = env.run(TestHandler::default());
-    assert_eq!(env.parked().await?.message_id(), "o-1");
-    assert_eq!(env.number("select count(*) from postrider.inbox where status = 'failed'").await?, 1);
     Ok(())
 }

@@ -64,7 +64,7 @@ async fn panic_timeout_and_unique_violation_affect_only_their_message() -> Resul
     assert_eq!(counts.unique_violations, u64::from(env.settings.attempts));
     assert_eq!((counts.handled, counts.parked), (3, 1));
     let slow = "select attempts::bigint from postrider.inbox where message_id = 'E-slow'
-        and last_error like 'it was not%'";
+        and status = 'completed'";
     assert_eq!(env.number(slow).await?, 2);
     Ok(())
 }

@@ -186,6 +186,6 @@ async fn a_failed_message_is_claimed_again_and_its_attempts_are_counted() -> Res
     assert_eq!(inbox.record_failure(&sql, message, "the connection was lost").await?, None);
     assert_eq!(deliver(&mut sql, &inbox, message, COUNT).await?, Verdict::Duplicate);
     let row = sql.query_one("select status, attempts, last_error from postrider.inbox", &[]).await?;
-    assert_eq!((row.get(0), row.get(1), row.get(2)), ("completed", 4, "no  paper"));
+    assert_eq!((row.get(0), row.get(1), row.get(2)), ("completed", 4, None::<&str>));
     Ok(())
 }

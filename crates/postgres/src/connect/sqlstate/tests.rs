@@ -15,7 +15,7 @@ fn every_listed_sqlstate_is_classified_as_listed() {
             }
             Error::Outage(_) | Error::Standby { .. } => false,
         };
-        let is_outage = |error| matches!(error, Error::Outage(text) if text == format!("connect: postrider (SQLSTATE {code})"));
+        let is_outage = |error| matches!(error, Error::Outage(outage) if outage.message == format!("connect: postrider (SQLSTATE {code})"));
         let (stream, ours, others) = (Operation::Replicate, Operation::Relay, Operation::Create);
         let as_listed = match *meaning {
             Meaning::Fatal(reason) => {

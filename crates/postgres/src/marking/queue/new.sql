@@ -1,6 +1,5 @@
 -- Returns up to $5 untried receipts of the relay $1 whose events are acknowledged, from the position $6 on. Those are below the
 -- position $2, or among the first $4 rows of the backfill at $3.
--- Schema: 12 and later
 (select ctid::text as place, id::text, row_key::text, false as is_old, commit_lsn, index from postrider.receipt
  where slot = $1 and retry_at = '-infinity' and commit_lsn >= $6::pg_lsn and commit_lsn < $2::pg_lsn
    and commit_lsn is distinct from $3::pg_lsn

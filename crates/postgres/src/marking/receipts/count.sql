@@ -1,6 +1,5 @@
 -- Counts the receipts of the relay $1 and the rows that they name, and returns one of the errors. The untried receipts begin at
 -- the position $2.
--- Schema: 12 and later
 select count(*) as receipts, min(error) as error,
   count(distinct jsonb_hash_extended(jsonb_build_array(row_key -> 'table', row_key -> 'key'), 0)) as rows
 from (

@@ -1,7 +1,6 @@
 //! Builds the SQL that compares a row with the hash in a [`RowKey`].
 
-use postrider_relay::internal::RowKey;
-use postrider_relay::{EpochUnit, Role};
+use postrider_relay::{EpochUnit, Role, RowKey};
 
 use super::origin::{Layout, Origin, PresentColumn};
 use crate::outbox_table::Outbox;
@@ -25,12 +24,12 @@ pub(crate) struct Content {
 impl Content {
     /// `to_bytes` converts an SQL expression from text to UTF-8.
     pub(super) fn new(target: &RelayTarget, outbox: &Outbox, to_bytes: impl Fn(&str) -> String) -> Self {
-        let roles = Role::ALL.map(|role| EpochUnit::split(&target.mapping().get(role).column).0);
+        let roles = Role::ALL.map(|role| EpochUnit::split(&target.mapping.get(role).column).0);
         let is_basic = |name: &String| {
-            roles.contains(&name.as_str()) || target.columns().contains(name) || name == "due_at"
+            roles.contains(&name.as_str()) || target.columns.contains(name) || name == "due_at"
         };
         let mut columns: Vec<String> = outbox.columns.iter().map(|column| column.name.clone()).collect();
-        columns.retain(|name| is_basic(name) || target.mapped_columns().contains(name));
+        columns.retain(|name| is_basic(name) || target.mapped_columns.contains(name));
         columns.retain(|name| target.marked_columns().all(|marked| marked != name));
         let unlisted = columns.iter().filter(|name| is_basic(name)).cloned().collect();
         let cells = outbox.columns.iter().map(|column| {

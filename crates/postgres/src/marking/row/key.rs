@@ -1,7 +1,6 @@
 //! Finds the key of an outbox table, and builds the SQL that matches its rows with [`RowKey`]s.
 
-use postrider_relay::internal::{KeyColumns, RowKey};
-use postrider_relay::{RelationName, Role};
+use postrider_relay::{KeyColumns, RelationName, Role, RowKey};
 use tokio_postgres::Row;
 
 use super::content::Content;
@@ -28,7 +27,7 @@ where i.indrelid = $1::oid and i.indisunique and i.indisvalid and i.indpred is n
 group by i.indexrelid, i.indisprimary order by i.indisprimary desc, count(*), 1";
 
 /// Whether the schema has `postrider.receipt`, and the role has each of the comma-separated `privileges` on it.
-pub(crate) async fn has_receipts(admin: &Admin, privileges: &str) -> Result<bool, Error> {
+pub async fn has_receipts(admin: &Admin, privileges: &str) -> Result<bool, Error> {
     let statement = "select from pg_class c, string_to_table($1, ',') privilege
         where c.relnamespace = to_regnamespace('postrider') and c.relname = 'receipt'
         having every(has_table_privilege(c.oid, privilege))";
@@ -37,7 +36,7 @@ pub(crate) async fn has_receipts(admin: &Admin, privileges: &str) -> Result<bool
 
 /// How the rows with given keys are found.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Lookup {
+pub enum Lookup {
     /// One by one, through an index that begins with the key.
     Index,
     /// As the planner chooses.
@@ -47,11 +46,13 @@ pub(crate) enum Lookup {
 }
 
 /// The columns by which the rows of one table are marked.
-pub(crate) struct TableKey {
-    pub(crate) columns: KeyColumns,
+pub struct TableKey {
+    /// The columns of the key, as the state machine reads them from an event.
+    pub columns: KeyColumns,
     /// Whether an index guarantees that no two rows have the same key, unless they differ in a column that marking writes.
-    pub(crate) is_unique: bool,
-    pub(crate) lookup: Lookup,
+    pub is_unique: bool,
+    /// How a row is found by its key.
+    pub lookup: Lookup,
     pub(crate) content: Content,
     /// For each key column, the schema of its equality operator.
     schemas: Vec<String>,
@@ -60,11 +61,7 @@ pub(crate) struct TableKey {
 impl TableKey {
     /// Chooses the primary key, another unique index on columns that are never NULL, or else the id column. This reads only
     /// the catalog.
-    pub(crate) async fn find(
-        admin: &Admin,
-        target: &RelayTarget,
-        outbox: &Outbox,
-    ) -> Result<Option<Self>, Error> {
+    pub async fn find(admin: &Admin, target: &RelayTarget, outbox: &Outbox) -> Result<Option<Self>, Error> {
         let is_stable = |name: &String| target.marked_columns().all(|marked| marked != name);
         let columns = |index: &Row| index.get::<_, Vec<String>>("columns");
         let mut indexes =
@@ -86,7 +83,7 @@ impl TableKey {
     }
 
     /// Like [`Self::find`], but only for a unique key.
-    pub(crate) async fn find_unique(
+    pub async fn find_unique(
         admin: &Admin,
         target: &RelayTarget,
         outbox: &Outbox,
@@ -129,7 +126,7 @@ impl TableKey {
     }
 
     /// The schemas of the types and operators that [`Self::join`] names. The role needs USAGE on them.
-    pub(crate) async fn used_schemas(&self, admin: &Admin, outbox: &Outbox) -> Result<Vec<String>, Error> {
+    pub async fn used_schemas(&self, admin: &Admin, outbox: &Outbox) -> Result<Vec<String>, Error> {
         let types = self.columns.key.iter().filter_map(|name| outbox.find_column(name));
         let statement = format!(
             "select nspname::text from pg_namespace
@@ -193,7 +190,7 @@ impl TableKey {
     }
 
     /// A condition that holds if the relay has a receipt for the row `o` as it is now.
-    pub(crate) fn has_receipt(&self, slot: &str) -> String {
+    pub fn has_receipt(&self, slot: &str) -> String {
         self.is_named_in(
             "receipt",
             &format!(
@@ -213,7 +210,7 @@ impl TableKey {
     }
 
     /// A condition that holds if the relay will come back to the row `o`, because it has a receipt or a stored event for it.
-    pub(crate) fn is_tracked(&self, slot: &str) -> String {
+    pub fn is_tracked(&self, slot: &str) -> String {
         let is_own = format!("x.slot = {}", literal(slot));
         let applies = format!("{is_own} and {} is not false", self.content.matches("x.row_key"));
         format!("({} or {})", self.is_named_in("receipt", &applies), self.is_named_in("quarantine", &is_own))

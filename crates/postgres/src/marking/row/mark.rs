@@ -11,17 +11,18 @@ use crate::sql::target::{FurtherMark, MarkValue, Marking};
 const BOOLEAN: u32 = 16;
 
 /// A [`Marking`] for one table.
-pub(crate) struct Mark {
+pub struct Mark {
     /// A condition that holds if the row `o` still has to be sent.
-    pub(crate) is_unmarked: String,
+    pub is_unmarked: String,
     /// A condition that holds if the row `o` has the mark. A row with a status that is not listed meets neither condition.
-    pub(crate) is_marked: String,
+    pub is_marked: String,
     /// The SET clause that marks a row, or `None` if the row is deleted instead.
     assignment: Option<String>,
 }
 
 impl Mark {
-    pub(crate) fn find(outbox: &Outbox, marking: &Marking) -> Result<Self, FatalProblem> {
+    /// Builds the SQL of `marking` for a table, or explains why the table cannot be marked that way.
+    pub fn find(outbox: &Outbox, marking: &Marking) -> Result<Self, FatalProblem> {
         let Some(name) = marking.column() else {
             return Ok(Self {
                 is_unmarked: "true".to_owned(),

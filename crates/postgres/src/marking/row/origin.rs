@@ -5,7 +5,7 @@
 
 use std::fmt;
 
-use postrider_relay::internal::RowKey;
+use postrider_relay::RowKey;
 
 /// What identifies a column besides its name. It is stored as `number` or `number:role`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

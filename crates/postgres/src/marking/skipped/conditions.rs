@@ -44,7 +44,7 @@ pub(in crate::marking) async fn undecided_rows(
 }
 
 /// An SQL condition that holds if the relay may have skipped the row `o`.
-pub(crate) fn may_be_skipped(slot: &str, outbox: &Outbox) -> String {
+pub fn may_be_skipped(slot: &str, outbox: &Outbox) -> String {
     may_be_in(Ranges::All, slot, outbox)
 }
 
@@ -53,9 +53,9 @@ pub(crate) fn may_be_skipped(slot: &str, outbox: &Outbox) -> String {
 ///
 /// No range lists the rows that a backfill has left out because they were marked already. A relay that marks rows updates
 /// each one that it sends, so the others are still older than the schema.
-pub(crate) fn may_be_older(target: &RelayTarget, outbox: &Outbox) -> String {
+pub fn may_be_older(target: &RelayTarget, outbox: &Outbox) -> String {
     let is_in_range = may_be_in(Ranges::Initial, target.slot(), outbox);
-    if target.marking().is_none() {
+    if target.marking.is_none() {
         return is_in_range;
     }
     format!(
@@ -65,7 +65,7 @@ pub(crate) fn may_be_older(target: &RelayTarget, outbox: &Outbox) -> String {
 }
 
 /// An SQL condition that holds if the row `o` was last written after every skipped range had ended.
-pub(crate) fn is_after_skipped_ranges(slot: &str) -> String {
+pub fn is_after_skipped_ranges(slot: &str) -> String {
     format!(
         "({} >= (select max(span.to) from postrider.relay relay, lateral ({}) span where relay.slot = {})) is not false",
         full_xid("o.xmin"),
@@ -75,7 +75,7 @@ pub(crate) fn is_after_skipped_ranges(slot: &str) -> String {
 }
 
 /// An SQL condition that holds if the row `o` may owe its mark to a range that an operator has given up.
-pub(crate) fn may_be_given_up(slot: &str, outbox: &Outbox) -> String {
+pub fn may_be_given_up(slot: &str, outbox: &Outbox) -> String {
     may_be_in(Ranges::GivenUp, slot, outbox)
 }
 
@@ -169,12 +169,12 @@ fn ranges_of(relay: &str) -> String {
 /// An SQL condition that holds if the row `o` may have been updated or rewritten. It relies on the statistics, which show an
 /// update only after some seconds, and none from before a crash, a promotion or the restore of a dump. A restored row
 /// therefore also counts as changed.
-pub(crate) fn may_have_changed(slot: &str, outbox: &Outbox) -> String {
+pub fn may_have_changed(slot: &str, outbox: &Outbox) -> String {
     may_have_changed_since(&format!("coalesce({}, {})", event_time(outbox), relay_created(slot)))
 }
 
 /// Like [`may_have_changed`], but judges the row's age by the best evidence, and ignores changes from before the relay.
-pub(crate) fn may_have_changed_after_reading(slot: &str, outbox: &Outbox) -> String {
+pub fn may_have_changed_after_reading(slot: &str, outbox: &Outbox) -> String {
     may_have_changed_since(&format!("greatest({}, {})", outbox.recorded_time(), relay_created(slot)))
 }
 

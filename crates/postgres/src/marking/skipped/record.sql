@@ -1,7 +1,6 @@
 -- Adds a skipped range to the record of the relay $1. It covers the table $2, from the transaction $3 to the transaction
 -- $4 and the time $5. The key "empty" says that no table has a row. $6 is false if nobody has given the rows up, and true if
 -- an operator has given up all rows of all tables.
--- Schema: 7 and later
 update postrider.relay set skipped = coalesce(skipped, '[]') || jsonb_build_object('relation', $2::bigint,
   'from', coalesce($3::bigint, confirmed_xid::text::bigint, 0),
   'to', coalesce($4::bigint, pg_current_xact_id()::text::bigint),

@@ -1,6 +1,5 @@
 -- Stores the keys in the JSON array $2 with the events of the relay $1 at their positions. An event that has been finished
 -- since it was selected gets a receipt instead.
--- Schema: 12 and later
 with given as (select * from jsonb_to_recordset($2::jsonb) n (commit_lsn pg_lsn, index bigint, row_key jsonb)),
 adopted as (
   update postrider.quarantine q set row_key = g.row_key from given g

@@ -15,7 +15,8 @@ fn target() -> RelayTarget {
 /// A relay shut down cleanly at 0/100, and nothing has changed since.
 fn healthy() -> Inspection {
     Inspection {
-        has_coverage: false,
+        is_supported: true,
+        has_coverage: true,
         coverage_version: None,
         coverage: None,
         database: "shop".to_owned(),
@@ -73,21 +74,18 @@ fn healthy() -> Inspection {
             watermark: Some(Lsn(0x100)),
             decoded_txns: 5,
             stats_epoch: Some("today".to_owned()),
-            marks: true,
             confirmed_xid: Some("700".to_owned()),
             confirmed_at: None,
             existing_rows: None,
             existing_sent: None,
             existing_lsn: None,
-            gap_from: None,
-            gap_to: None,
             delivered_lsn: None,
             predates_table: false,
         }),
         schema: true,
-        quarantine: Some(QuarantineFacts { granted: true, further: false }),
+        quarantine: Some(QuarantineFacts { granted: true }),
         role: "Relay".to_owned(),
-        mark: None,
+        checkpoint: None,
         provider: None,
         standbys: crate::StandbyFacts::default(),
     }
@@ -218,7 +216,7 @@ fn server_and_table_problems_have_fixes() {
 fn missing_privileges_stop_only_the_relay() {
     let mut inspection = healthy();
     assert!(inspection.check_privileges().is_ok());
-    inspection.quarantine = Some(QuarantineFacts { granted: false, further: true });
+    inspection.quarantine = Some(QuarantineFacts { granted: false });
     assert!(inspection.check(&target()).is_ok());
     let problem = inspection.check_privileges().expect_err("a fatal problem");
     assert_eq!(problem.reason, Reason::Rights);
@@ -315,11 +313,10 @@ fn a_replaced_slot_is_detected() {
 
 #[test]
 fn unpublished_columns_count_as_missing() {
-    let target = target().with_columns(["id"]);
+    let mut target = target();
+    target.columns = vec!["id".to_owned()];
     let mut inspection = healthy();
     assert!(inspection.check_columns(&target).is_ok());
-    let problem = inspection.check_columns(&target.clone().with_further()).expect_err("a fatal problem");
-    assert_eq!((problem.reason, &problem.cure[..]), (Reason::NoSchema, &["postrider init".to_owned()][..]));
     inspection.tables[0].unpublished = vec!["id".to_owned()];
     for (generated, cure) in [
         (None, &["alter table postrider.outbox alter column id drop expression"][..]),
@@ -338,7 +335,8 @@ fn unpublished_columns_count_as_missing() {
 #[test]
 fn numeric_ids_are_rejected_when_uuids_are_required() {
     let wanted = Uuids { column: "id".to_owned(), wanted_by: "message.preset = masstransit".to_owned() };
-    let (plain, target) = (target(), target().with_uuids(Some(wanted)));
+    let (plain, mut target) = (target(), target());
+    target.uuids = Some(wanted);
     let mut inspection = healthy();
     inspection.tables[0].numbers = vec!["aggregate_seq".to_owned()];
     assert_eq!(inspection.check_columns(&target), Ok(()));
@@ -353,14 +351,19 @@ fn numeric_ids_are_rejected_when_uuids_are_required() {
 
 #[test]
 fn a_column_is_added_only_where_that_helps() {
-    let wanted = target().with_columns(["listener"]);
+    let mut wanted = target();
+    wanted.columns = vec!["listener".to_owned()];
     let cure = |target: &RelayTarget| healthy().check_columns(target).expect_err("a fatal problem").cure;
     assert_eq!(cure(&wanted), ["alter table postrider.outbox add column listener text"]);
     // A new filter column would be NULL, which would filter out every row.
-    assert_eq!(cure(&wanted.clone().with_filters(["listener"])), [""; 0]);
-    assert_eq!(cure(&wanted.clone().with_filters(["listener->>name"])), [""; 0]);
+    for column in ["listener", "listener->>name"] {
+        let mut filtered = wanted.clone();
+        filtered.filters = vec![(column.to_owned(), "billing".to_owned())];
+        assert_eq!(cure(&filtered), [""; 0]);
+    }
 
-    let with_preset = wanted.with_layout(Some("outbox.preset = cap".to_owned()));
+    let mut with_preset = wanted;
+    with_preset.layout = Some("outbox.preset = cap".to_owned());
     assert_eq!(cure(&with_preset), [""; 0]);
     let mut inspection = healthy();
     inspection.tables[0].exists = false;
@@ -374,8 +377,10 @@ fn large_object_payloads_are_rejected() {
     let mut inspection = healthy();
     inspection.tables[0].columns.push("payload".to_owned());
     inspection.tables[0].large_objects = vec!["payload".to_owned()];
-    assert_eq!(inspection.check_columns(&target()), Ok(()));
-    let problem = inspection.check_columns(&target().with_payload("payload")).expect_err("a fatal problem");
+    let mut target = target();
+    assert_eq!(inspection.check_columns(&target), Ok(()));
+    target.payload = "payload".to_owned();
+    let problem = inspection.check_columns(&target).expect_err("a fatal problem");
     assert_eq!(
         problem.cure,
         ["alter table postrider.outbox alter column payload type bytea using lo_get(payload)"]

@@ -29,7 +29,6 @@ pub struct Gap {
 /// What opened a gap.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(rename_all = "snake_case")]
-#[non_exhaustive]
 pub enum GapCause {
     /// The slot was lost, replaced or moved, or may have skipped events for another reason.
     SlotReplaced,

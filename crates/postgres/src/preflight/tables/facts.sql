@@ -1,5 +1,4 @@
 -- Describes each of the tables $2 as the relay $1 sees it. The keys are those of life_cycle::Facts.
--- Schema: 11 and later
 with relay as materialized (
   select coverage -> 'relations' as relations, jsonb_path_query_array(coverage, '$.relations.*.table') as names,
     jsonb_path_query_array(coverage, '$.former[*].table') as former

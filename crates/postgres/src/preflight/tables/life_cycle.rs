@@ -9,7 +9,7 @@
 //! | `Active` | This is the usual case. | The table has a growing gap, as after a rollback. |
 //! | `Removed` | It has the previous configuration. | If the table returns, its gap begins at `unread_from`. |
 //!
-//! `sql/coverage.sql` records that the relay has stopped or resumed reading, because that relay may be of an earlier release.
+//! `sql/coverage.sql` records that the relay has stopped or resumed reading.
 //!
 //! `init` adds a table, and the relay with the slot then starts a session that includes it. Only that relay records the
 //! table's coverage, because it would otherwise acknowledge rows that it has passed over.

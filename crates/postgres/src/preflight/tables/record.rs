@@ -28,8 +28,6 @@ pub(super) struct Record {
     pub(super) read: BTreeSet<String>,
     /// The tables that have a stored gap.
     pub(super) with_gap: BTreeSet<String>,
-    /// The tables that the `init` of release 0.6 has asked a relay of that release to read.
-    legacy: Vec<String>,
 }
 
 /// Who changes the record.
@@ -124,11 +122,8 @@ async fn decide<'a>(
     let (mut record, mut ended_gaps, mut known) = (before.clone(), Vec::new(), BTreeMap::new());
     match writer {
         Writer::Preparation => {}
-        Writer::Init => {
-            known = facts(admin, slot, names.clone()).await?;
-            record.legacy.retain(|name| listed.routes.contains_key(name));
-        }
-        Writer::Relay => (record.mapping, record.legacy) = (Some(listed.mapping.clone()), Vec::new()),
+        Writer::Init => known = facts(admin, slot, names.clone()).await?,
+        Writer::Relay => record.mapping = Some(listed.mapping.clone()),
     }
     for name in names {
         let Some(event) = event_of(Table { name, facts: known.get(name).copied().unwrap_or_default() })
@@ -149,12 +144,8 @@ async fn store(admin: &Admin, slot: &str, Change { record, ended_gaps }: &Change
         admin.query_within(WRITE, Operation::Relay, QUERY_TIMEOUT, statement, &parameters).await?;
     }
     let entries = serde_json::to_string(&record.entries).expect("an entry is plain data");
-    let parameters: [Parameter<'_>; 4] = [
-        (&slot, Type::TEXT),
-        (&entries, Type::TEXT),
-        (&record.mapping, Type::TEXT),
-        (&record.legacy, Type::TEXT_ARRAY),
-    ];
+    let parameters: [Parameter<'_>; 3] =
+        [(&slot, Type::TEXT), (&entries, Type::TEXT), (&record.mapping, Type::TEXT)];
     admin
         .query_within(WRITE, Operation::Relay, QUERY_TIMEOUT, include_str!("write.sql"), &parameters)
         .await

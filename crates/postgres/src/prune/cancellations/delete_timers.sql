@@ -1,7 +1,6 @@
 -- Deletes the timers that were written before the transaction $1, are due or cancelled, and have no pending event. It
 -- examines the locations from $2 up to but excluding $3. "offset 0" makes the planner use the quarantine's index even if
 -- its statistics say that the table is empty.
--- Schema: 8 and later
 delete from postrider.timer where ctid = any (array(
   select c.ctid from postrider.timer c
   where c.ctid >= $2::tid and c.ctid < $3::tid

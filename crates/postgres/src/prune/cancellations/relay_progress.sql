@@ -1,6 +1,5 @@
 -- Finds a transaction id below which every relay has stored all events and will not read them again. A crash resets a slot
 -- to its saved state, which the server writes whenever catalog_xmin moves. $1 lists the names of the configured tables.
--- Schema: 5 and later
 select coalesce(min(case
     when r.gap_from is not null or r.existing_sent < r.existing_rows
       or r.system_identifier <> (select system_identifier::text from pg_control_system()) then 0

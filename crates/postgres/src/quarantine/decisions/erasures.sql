@@ -1,6 +1,5 @@
 -- Returns the erasures for the relay $1 whose requests have an id above $2. The end of an erasure means nothing to the other
 -- source, and a position nothing on another cluster. In both cases the relay cannot read the erased events any more.
--- Schema: 9 and later
 select c.argument ->> 'erasure' as erasure
 from postrider.command c, postrider.relay r
 where c.id > $2::bigint and c.verb = 'discard' and c.argument ->> 'slot' = $1 and r.slot = $1

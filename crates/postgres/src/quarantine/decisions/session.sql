@@ -1,5 +1,4 @@
 -- Returns a row if the relay $1 has an active session, with what that session has to tell commands.
--- Schema: 9 and later
 select s.session, r.decisions_seen::text as seen,
   has_table_privilege(to_regclass('postrider.command'), 'select') is true as may_read_requests
 from postrider.relay r, postrider.active_session($1) s (session)

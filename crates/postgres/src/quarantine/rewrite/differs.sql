@@ -1,5 +1,4 @@
 -- Returns a row if the event of slot $1 at ($2, $3) has another message. If $14 is true, only the exchange is compared.
--- Schema: 7 and later
 select from postrider.quarantine
 where slot = $1 and commit_lsn = $2 and index = $3 and (exchange is distinct from $4 or not $14 and
     (routing_key, message_id, event_type, correlation_id, content_type, timestamp_s, headers::text, further::text, body)

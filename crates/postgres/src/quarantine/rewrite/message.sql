@@ -1,5 +1,4 @@
 -- Replaces the message of the undelivered event of slot $1 at ($2, $3).
--- Schema: 7 and later
 update postrider.quarantine
 set exchange = $4, routing_key = $5, message_id = $6, event_type = $7, correlation_id = $8, content_type = $9,
     timestamp_s = $10, headers = $11::json, further = $12::json, body = $13

@@ -1,6 +1,5 @@
 -- Adds the counts $3 and $4 to those of the replays $2 of the slot $1, and raises their totals to $5. Only the newest replays
 -- are kept.
--- Schema: 7 and later
 update postrider.relay set replays = (
   select jsonb_object_agg(id, jsonb_build_object('done', done, 'unrouted', unrouted, 'handled', handled))
   from (

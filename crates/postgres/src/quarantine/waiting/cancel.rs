@@ -21,7 +21,7 @@ use crate::sql::text::{Sql, sql};
 /// due time, or if it stopped the original event. If the id was reused, earlier events with that id are ignored.
 ///
 /// The hash is bounded instead of compared, so that only the index `cancellation_latest` provides the order.
-pub(crate) static CANCELLED: Sql = sql! {"coalesce((
+pub static CANCELLED: Sql = sql! {"coalesce((
   select not c.reused from postrider.cancellation c
   where hashtextextended(c.outbox_id, 0) between hashtextextended(q.outbox_id, 0) and hashtextextended(q.outbox_id, 0)
     and c.outbox_id = q.outbox_id
@@ -35,7 +35,7 @@ pub(crate) static CANCELLED: Sql = sql! {"coalesce((
 /// to a cancelled replay. The query must have the SELECT privilege on `postrider.command`.
 ///
 /// The row's state is not a sufficient test, because the state can remain `scheduled` until the event is due.
-pub(crate) static EVENT_OR_REPLAY_CANCELLED: Sql = sql! {"
+pub static EVENT_OR_REPLAY_CANCELLED: Sql = sql! {"
 ({CANCELLED} or q.replay_id is not null and exists (select from postrider.command c
   where c.id > q.replay_id and c.verb = 'cancel_replay' and c.argument ->> 'slot' = q.slot
     and to_jsonb(q.replay_id) between c.argument -> 'from' and c.argument -> 'to'))"};

@@ -7,7 +7,6 @@ use crate::connect::admin::Admin;
 use crate::connect::sqlstate::Operation;
 use crate::error::{Error, FatalProblem, Reason};
 use crate::outbox_table::{Column, Outbox};
-use crate::preflight::schema_level::SchemaLevel;
 use crate::preflight::untrusted_code::Access;
 use crate::sql::quote::quoted;
 use crate::sql::state::RowState::Scheduled;
@@ -39,7 +38,7 @@ pub async fn check_due_times(
 ) -> Result<Vec<FatalProblem>, Error> {
     let mut problems = Vec::new();
     for (name, facts) in target.tables().iter().zip(preflight::inspect(admin, target).await?.tables) {
-        let Some(outbox) = source::describe_outbox(admin, name, target.mapping()).await? else { continue };
+        let Some(outbox) = source::describe_outbox(admin, name, &target.mapping).await? else { continue };
         let is_standard = *name == TableName::default_outbox();
         if is_standard && facts.unpublished.iter().any(|column| column == "due_at") {
             let why = "the relay does not receive its values, so every event is sent at once";
@@ -54,7 +53,7 @@ pub async fn check_due_times(
                 }
             } else if due.is_empty()
                 && looks_like_due_time(&column.name)
-                && !target.columns().contains(&column.name)
+                && !target.columns.contains(&column.name)
             {
                 let why = "the relay sends events at once, unless outbox.due names their due time";
                 let fix = format!("set outbox.due = {:?}", column.name);
@@ -69,7 +68,8 @@ fn problem(table: &TableName, column: &str, what: &str, why: &str) -> FatalProbl
     FatalProblem::new(Reason::MissingColumn, format!("the column {column:?} of {table} {what}"), why)
 }
 
-pub(crate) fn looks_like_due_time(column: &str) -> bool {
+/// Whether a column has one of the usual names of a due time.
+pub fn looks_like_due_time(column: &str) -> bool {
     let name = column.to_lowercase().replace('_', "");
     DUE_NAMES.split(' ').any(|usual| usual == name)
 }
@@ -111,8 +111,7 @@ async fn check_values(
     let (statement, what, why) = match column.type_id {
         DATE | TIME | TIMESTAMP | INTERVAL => return Ok(None),
         TIMESTAMPTZ => {
-            if outbox.column(Role::Id).is_none() || SchemaLevel::read(admin).await? < SchemaLevel::SCHEDULING
-            {
+            if outbox.column(Role::Id).is_none() {
                 return Ok(None);
             }
             // The event's time leads to its daily partition.

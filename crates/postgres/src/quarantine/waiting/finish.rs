@@ -2,13 +2,13 @@
 //! and each replay's counts grow.
 
 use postrider_relay::Position;
-use postrider_relay::quarantine::task::{ReplayProgress, RowCause, RowCounts};
+use postrider_relay::quarantine::task::{ReplayProgress, RowCounts};
 use postrider_relay::quarantine::{FailedRetry, Scope};
 use tokio_postgres::types::Type;
 
-use super::{COUNTS, SIZE, counts};
+use super::{COUNTS, counts};
 use crate::error::Error;
-use crate::preflight::schema_level::SchemaLevel;
+use crate::quarantine::store::SIZE;
 use crate::quarantine::{Parameter, Transaction};
 use crate::sql::position;
 use crate::sql::state::DEFERRED;
@@ -25,7 +25,7 @@ impl Transaction<'_> {
     pub(in crate::quarantine) async fn finish(
         &self,
         delivered: &[Position],
-        failed: &[(FailedRetry, RowCause, Scope)],
+        failed: &[(FailedRetry, Scope)],
         replays: &[ReplayProgress],
     ) -> Result<(), Error> {
         if !delivered.is_empty() {
@@ -34,7 +34,7 @@ impl Transaction<'_> {
         if !failed.is_empty() {
             self.park_failed(failed).await?;
         }
-        if !replays.is_empty() && self.schema >= SchemaLevel::SCHEDULING {
+        if !replays.is_empty() {
             let column = |value: fn(&ReplayProgress) -> i64| replays.iter().map(value).collect::<Vec<_>>();
             let columns = [
                 column(|replay| replay.id),
@@ -74,15 +74,15 @@ impl Transaction<'_> {
         Ok(())
     }
 
-    async fn park_failed(&self, failed: &[(FailedRetry, RowCause, Scope)]) -> Result<(), Error> {
+    async fn park_failed(&self, failed: &[(FailedRetry, Scope)]) -> Result<(), Error> {
         let (lsns, indexes): (Vec<_>, Vec<_>) =
-            failed.iter().map(|(row, ..)| position::of(row.position)).unzip();
-        let reasons: Vec<_> = failed.iter().map(|(row, ..)| row.reason.as_str()).collect();
-        let details: Vec<_> = failed.iter().map(|(row, ..)| self.storable(&row.detail)).collect();
-        let causes: Vec<_> = failed.iter().map(|(_, cause, _)| cause.as_str()).collect();
-        let scopes: Vec<_> = failed.iter().map(|(.., scope)| scope.as_str()).collect();
+            failed.iter().map(|(row, _)| position::of(row.position)).unzip();
+        let reasons: Vec<_> = failed.iter().map(|(row, _)| row.reason.as_str()).collect();
+        let details: Vec<_> = failed.iter().map(|(row, _)| self.storable(&row.detail)).collect();
+        let causes: Vec<_> = failed.iter().map(|(row, _)| row.cause.as_str()).collect();
+        let scopes: Vec<_> = failed.iter().map(|(_, scope)| scope.as_str()).collect();
         let attempts: Vec<_> =
-            failed.iter().map(|(row, ..)| i32::try_from(row.attempts).unwrap_or(i32::MAX)).collect();
+            failed.iter().map(|(row, _)| i32::try_from(row.attempts).unwrap_or(i32::MAX)).collect();
         let parameters: [Parameter<'_>; 7] = [
             (&lsns, Type::PG_LSN_ARRAY),
             (&indexes, Type::INT8_ARRAY),
@@ -111,8 +111,8 @@ impl Transaction<'_> {
              returning {Waiting} as state, {SIZE} as size"
         );
         // A row that was erased meanwhile has kept its old scope, so the table alone cannot tell whether it blocks others.
-        let blocking = failed.iter().filter(|(.., scope)| *scope == Scope::Key);
-        let (lsns, indexes): (Vec<_>, Vec<_>) = blocking.map(|(row, ..)| position::of(row.position)).unzip();
+        let blocking = failed.iter().filter(|(_, scope)| *scope == Scope::Key);
+        let (lsns, indexes): (Vec<_>, Vec<_>) = blocking.map(|(row, _)| position::of(row.position)).unzip();
         let blocking: [Parameter<'_>; 2] = [(&lsns, Type::PG_LSN_ARRAY), (&indexes, Type::INT8_ARRAY)];
         let quarantined =
             self.remove(&heads, &parameters).await? + self.remove(&followers, &blocking).await?;

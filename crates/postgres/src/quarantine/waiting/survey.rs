@@ -7,10 +7,9 @@ use postrider_relay::quarantine::task::{RequestRow, Survey, SurveyResult};
 use tokio_postgres::Row;
 use tokio_postgres::types::{PgLsn, Type};
 
-use super::{COUNTS, SIZE, counts};
+use super::{COUNTS, counts};
 use crate::error::Error;
-use crate::preflight::schema_level::SchemaLevel;
-use crate::quarantine::store::unix_us;
+use crate::quarantine::store::{SIZE, unix_us};
 use crate::quarantine::{Parameter, Transaction, key, row_position};
 use crate::sql::position;
 use crate::sql::state::RowState::{Scheduled, Waiting};
@@ -28,21 +27,14 @@ where slot = $1 and state = 'scheduled' and due_at <= now() order by due_at limi
 /// Locking a row assigns a transaction id.
 const HAS_LOCK: &str = "select where pg_current_xact_id_if_assigned() is not null";
 
-/// Earlier releases granted the relay no privilege on that table.
+/// A custom role may have no privilege on that table.
 const MAY_READ_REQUESTS: &str =
     "select where has_table_privilege(to_regclass('postrider.command'), 'select')";
 
 impl Transaction<'_> {
     pub(in crate::quarantine) async fn survey(&self, survey: &Survey) -> Result<SurveyResult, Error> {
         let requests = self.requests(survey).await?;
-        let mut result = SurveyResult {
-            has_old_schema: self.schema < SchemaLevel::SCHEDULING,
-            requests,
-            ..SurveyResult::default()
-        };
-        if result.has_old_schema {
-            return Ok(result);
-        }
+        let mut result = SurveyResult { requests, ..SurveyResult::default() };
         // Without the lock, there was no new cancellation when the transaction began.
         if let Some(number) = survey.cancellations_after
             && self.execute(HAS_LOCK, &[]).await? > 0

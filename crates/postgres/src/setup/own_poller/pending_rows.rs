@@ -2,8 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use postrider_relay::internal::{Item, RowKey, filter_matches};
-use postrider_relay::{Extra, ExtraPlace, Frame, Mapper, MappingSettings, Position};
+use postrider_relay::{
+    Extra, ExtraPlace, Frame, Item, Mapper, MappingSettings, Position, RowKey, filter_matches,
+};
 use tokio_postgres::Row;
 
 use crate::connect::admin::{Admin, QUERY_TIMEOUT};
@@ -27,11 +28,11 @@ pub(super) const CHANGES_MAX: u32 = 30_000;
 
 /// A query for the slot's first messages, which consumes nothing. After a crash, the slot is behind the stored position, so
 /// not each of them `is_pending`.
-pub(super) fn decoded_changes(admin: &Admin, target: &RelayTarget) -> String {
+pub(super) fn decoded_changes(target: &RelayTarget) -> String {
     format!(
         "select c.data, (c.lsn < (select {} from postrider.relay r where r.slot = {slot})) is not true as is_pending
          from pg_logical_slot_peek_binary_changes({slot}, null, {CHANGES_MAX}, 'proto_version', '1', 'publication_names', {}) c",
-        relay_row::limit(admin),
+        relay_row::limit(),
         literal(&double_quoted(target.publication())),
         slot = literal(target.slot())
     )
@@ -44,10 +45,10 @@ pub(super) async fn has_marked_row(
     target: &RelayTarget,
     inspection: &Inspection,
 ) -> Result<bool, Error> {
-    let Some(marking) = target.marking().filter(|marking| marking.column().is_some()) else {
+    let Some(marking) = target.marking.as_ref().filter(|marking| marking.column().is_some()) else {
         return Ok(false);
     };
-    for outbox in source::outboxes(admin, target, target.mapping()).await? {
+    for outbox in source::outboxes(admin, target, &target.mapping).await? {
         let Some(key) = TableKey::find(admin, target, &outbox).await? else { continue };
         let keys = match inspection.poller() {
             Some(poller) => captured_keys(admin, target, &outbox, &key, poller.confirmed.0).await?,
@@ -94,7 +95,7 @@ async fn decoded_keys(admin: &Admin, target: &RelayTarget, key: &TableKey) -> Re
     .await?;
     let changes = format!(
         "select data from ({}) c where is_pending or get_byte(data, 0) = ascii('R')",
-        decoded_changes(admin, target)
+        decoded_changes(target)
     );
     for_each(admin, Operation::Replicate, &changes, |row| read(row.get("data"))).await?;
     Ok(keys)

@@ -1,3 +1,2 @@
 -- Returns a row if the polling relay $1 has a row for its lease and position.
--- Schema: 5 and later
 select from postrider.poller where slot = $1

@@ -1,6 +1,5 @@
 -- Deletes the stored events of the relay $1 if it has neither a record nor a slot, and counts the unsent ones. A row that
 -- records a decision not to send its event only loses its message.
--- Schema: 2 and later
 with kept as (
   update postrider.quarantine q set body = null, headers = '{}', outbox_row = null, correlation_id = null, further = null
   where q.slot = $1 and not exists (select from postrider.relay where slot = $1)

@@ -12,7 +12,7 @@ pub(crate) fn of_copy(row: &tokio_postgres::Row) -> Frame {
 }
 
 /// Encodes a Relation message. `names` holds the schema, the table and then the columns.
-pub(crate) fn relation(outbox: u32, names: &[&[u8]], types: &[u32]) -> Frame {
+pub fn relation(outbox: u32, names: &[&[u8]], types: &[u32]) -> Frame {
     let mut out = BytesMut::new();
     let text = |out: &mut BytesMut, text: &[u8]| {
         out.put_slice(text);
@@ -36,7 +36,7 @@ pub(crate) fn relation(outbox: u32, names: &[&[u8]], types: &[u32]) -> Frame {
 }
 
 /// Encodes an Insert message.
-pub(crate) fn insert(outbox: u32, cells: &[Option<&[u8]>]) -> Frame {
+pub fn insert(outbox: u32, cells: &[Option<&[u8]>]) -> Frame {
     let texts = cells.iter().flatten().map(|text| text.len());
     let mut message = Insert::new(outbox, cells.len(), texts.sum());
     for cell in cells {
@@ -93,7 +93,7 @@ fn count(columns: usize) -> u16 {
 
 #[cfg(test)]
 mod tests {
-    use postrider_relay::{Change, Lsn, Mapper, MappingSettings, Position};
+    use postrider_relay::{EventRow, Item, Lsn, Mapper, MappingSettings, Position};
 
     use super::*;
 
@@ -102,16 +102,18 @@ mod tests {
         let position = Position { commit_lsn: Lsn(1), index: 0 };
         let mut mapper = Mapper::new(MappingSettings::default());
         let mut read = |frame: Frame| match frame {
-            Frame::Change(bytes) => mapper.read(&bytes, position).expect("valid pgoutput"),
+            Frame::Change(bytes) => mapper.map_change(&bytes, position).expect("valid pgoutput"),
             other => panic!("expected a change, got {other:?}"),
         };
         let names = ["postrider", "outbox", "id", "aggregate_type", "aggregate_id", "event_type", "payload"];
         let relation = relation(7, &names.map(str::as_bytes), &[2950, 25, 25, 25, 17]);
-        assert_eq!(read(relation), Change::Description);
+        assert_eq!(read(relation), Item::Description);
         let cells = ["E-1", "order", "", "placed", "\\x00"].map(|text| Some(text.as_bytes()));
-        let Change::Event(event) = read(insert(7, &cells)) else { panic!("expected an event") };
+        let Item::Event(EventRow { result: Ok(event), .. }) = read(insert(7, &cells)) else {
+            panic!("expected an event")
+        };
         assert_eq!((event.aggregate.parts(), event.message.body()), (("order", ""), &[0][..]));
-        let Change::Refused(refused) = read(insert(7, &[None; 5])) else {
+        let Item::Event(EventRow { result: Err(refused), .. }) = read(insert(7, &[None; 5])) else {
             panic!("expected an unmappable row")
         };
         assert_eq!(refused.detail, "the column aggregate_type is NULL");

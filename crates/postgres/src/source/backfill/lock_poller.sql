@@ -1,3 +1,2 @@
 -- Keeps the polling relay $1 from reading further until this transaction has put the copies in place.
--- Schema: 5 and later
 select from postrider.poller where slot = $1 for update

@@ -28,7 +28,7 @@ pub(crate) fn in_order(outboxes: &[Outbox], condition: impl Fn(&Outbox) -> Strin
 }
 
 /// Like [`in_order`], but a timer that has fallen due has the place of its due time.
-pub(crate) fn by_due_time(outboxes: &[Outbox], condition: impl Fn(&Outbox) -> String) -> String {
+pub fn by_due_time(outboxes: &[Outbox], condition: impl Fn(&Outbox) -> String) -> String {
     numbered(outboxes, condition, timer_time)
 }
 
@@ -108,11 +108,7 @@ fn numbered(
 ///
 /// Sorting every matching row is slow. The last rows belong to the aggregates that have the latest event times, so only
 /// those aggregates are sorted.
-pub(crate) fn last_in_order(
-    outboxes: &[Outbox],
-    condition: impl Fn(&Outbox) -> String,
-    limit: u32,
-) -> String {
+pub fn last_in_order(outboxes: &[Outbox], condition: impl Fn(&Outbox) -> String, limit: u32) -> String {
     let aggregate = |outbox: &Outbox| {
         [Role::AggregateType, Role::AggregateId].map(|role| format!("({})::text", outbox.value(role)))
     };

@@ -233,7 +233,7 @@ impl Reader {
     }
 
     async fn send(&self, frame: Frame) -> Result<(), Error> {
-        let closed = || Error::Outage("the backfill was closed".to_owned());
+        let closed = || Error::Outage("the backfill was closed".into());
         wait_for_room(&self.frames, &frame).await.map_err(|_| closed())?;
         self.frames.send(Ok(frame)).await.map_err(|_| closed())
     }

@@ -13,39 +13,36 @@ use crate::connect::sqlstate::Operation;
 use crate::error::Error;
 use crate::outbox_table::{Outbox, UUID};
 use crate::preflight;
-use crate::preflight::schema_level::SchemaLevel;
 use crate::source::backfill::COPY_TIMEOUT;
 use crate::sql::quote::literal;
 use crate::sql::state::HAS_REPLAY_HEADER;
 use crate::sql::target::RelayTarget;
 
 /// The quarantine rows of one relay, without the copies that replays have made.
-pub(crate) struct Records {
+pub struct Records {
     slot: String,
-    schema: SchemaLevel,
     has_several_tables: bool,
 }
 
 impl Records {
     /// Returns `None` if the relay has no quarantine row, which saves a look-up for each outbox row.
-    pub(crate) async fn of(admin: &Admin, target: &RelayTarget) -> Result<Option<Self>, Error> {
-        let (schema, slot) = (SchemaLevel::read(admin).await?, target.slot());
+    pub async fn of(admin: &Admin, target: &RelayTarget) -> Result<Option<Self>, Error> {
+        let slot = target.slot();
         let any = include_str!("has_records.sql");
         let has_rows = preflight::has_own_table(admin, "quarantine").await?
             && admin.exists("read the quarantine", Operation::Relay, any, &[slot]).await?;
         let has_several_tables = target.tables().len() > 1;
-        Ok(has_rows.then(|| Self { slot: slot.to_owned(), schema, has_several_tables }))
+        Ok(has_rows.then(|| Self { slot: slot.to_owned(), has_several_tables }))
     }
 
     /// FROM and WHERE clauses that select the records `q` of the outbox row `o`. Returns `None` if the table has no id.
-    pub(crate) fn of_row(&self, outbox: &Outbox) -> Option<String> {
+    pub fn of_row(&self, outbox: &Outbox) -> Option<String> {
         let id = outbox.id_text()?;
-        let stored_id = self.schema.or_null(SchemaLevel::OUTBOX_IDS, "outbox_id");
         let mut terms = vec![
             format!("q.slot = {}", literal(&self.slot)),
             format!("not {HAS_REPLAY_HEADER}"),
-            format!("{} is null", self.schema.or_null(SchemaLevel::SCHEDULING, "q.replay_id")),
-            format!("({}) is not true", self.is_inserted_later(outbox)),
+            "q.replay_id is null".to_owned(),
+            format!("({}) is not true", Self::is_inserted_later(outbox)),
         ];
         // Other ids can recur in another table, or after a sequence was reset.
         if outbox.id_type() != Some(UUID) {
@@ -61,14 +58,14 @@ impl Records {
         // `offset 0` makes the planner use the indexes on the ids, whatever the statistics say about the slot.
         Some(format!(
             "from (select * from postrider.quarantine
-                   where {stored_id} = {id} or {stored_id} is null and message_id = {id} offset 0) q
+                   where outbox_id = {id} or outbox_id is null and message_id = {id} offset 0) q
              where {}",
             terms.join(" and ")
         ))
     }
 
     /// An SQL condition that holds if the row `o` was inserted after the event of `q`, and therefore only reuses its id.
-    fn is_inserted_later(&self, outbox: &Outbox) -> String {
+    fn is_inserted_later(outbox: &Outbox) -> String {
         if let Some(inserted_us) = outbox.inserted_us() {
             return format!("{inserted_us} > extract(epoch from q.committed_at) * 1000000");
         }
@@ -76,11 +73,8 @@ impl Records {
         // A time after the commit does not prove a later insert, because the application's clock may be ahead. The row
         // is therefore a new event only if its time differs from that of the stored message, or if `emit` has recorded
         // a reuse of the id.
-        let is_reused = self.schema.or_null(
-            SchemaLevel::SCHEDULING,
-            "exists (select from postrider.cancellation c
-               where c.outbox_id = q.outbox_id and c.reused and c.at > q.committed_at)",
-        );
+        let is_reused = "exists (select from postrider.cancellation c
+               where c.outbox_id = q.outbox_id and c.reused and c.at > q.committed_at)";
         format!(
             "{time} > q.committed_at and ({is_reused} or q.timestamp_s is distinct from {})",
             unix_s(&time)

@@ -32,8 +32,6 @@ pub struct Backfill {
 /// A [`Backfill`] resolved against the database.
 pub(crate) struct Selection {
     pub(super) outboxes: Vec<Outbox>,
-    /// Whether the schema has `sql/coverage.sql`.
-    pub(super) has_coverage: bool,
     /// `None` selects only the gaps.
     delivered: Option<DeliveredBefore>,
     gaps: Vec<Gap>,
@@ -79,13 +77,11 @@ impl Selection {
         let mut terms = vec![format!(
             "({time} < {start} - interval '1 hour' and pg_stat_get_tuples_updated(o.tableoid) > 0)"
         )];
-        if self.has_coverage {
-            terms.push(format!(
+        terms.push(format!(
                 "(({time} >= {start}) is not true and (o.tableoid, {xid}) in (
                    select t.oid, h.stored from (select {table}::oid union select relid from pg_partition_tree({table}::oid)) t,
                      postrider.table_history(t.oid) h where h.stored > h.created))"
             ));
-        }
         if let (None, Some(end)) =
             (&self.delivered, self.gaps.iter().map(|gap| gap.to.unwrap_or(u64::MAX)).max())
         {
@@ -129,7 +125,7 @@ pub(crate) async fn select_rows(
     let checkpoint_at = inspection.record.as_ref().and_then(|record| record.confirmed_at.clone());
     let checkpoint = inspection.record.and_then(|record| record.confirmed_xid?.parse().ok()).unwrap_or(0);
     let mut unmarked = BTreeMap::new();
-    if let Some(marking) = target.marking() {
+    if let Some(marking) = &target.marking {
         for outbox in &outboxes {
             let mut condition = match Mark::find(outbox, marking) {
                 Ok(mark) => mark.is_unmarked,
@@ -147,19 +143,8 @@ pub(crate) async fn select_rows(
             unmarked.insert(outbox.oid, condition);
         }
     }
-    let has_coverage = inspection.has_coverage;
     let records = Records::of(admin, target).await?;
-    Ok(Selection {
-        outboxes,
-        has_coverage,
-        delivered,
-        gaps,
-        outside,
-        checkpoint,
-        checkpoint_at,
-        unmarked,
-        records,
-    })
+    Ok(Selection { outboxes, delivered, gaps, outside, checkpoint, checkpoint_at, unmarked, records })
 }
 
 /// The evidence that a lost slot delivered a row.
@@ -191,7 +176,7 @@ impl DeliveredBefore {
         // A dump can be restored into an older copy of its own cluster, which has yet to assign these ids.
         let is_past = |xid: &str| {
             let number = |xid: &str| xid.parse::<u64>().ok();
-            inspection.mark.as_ref().is_none_or(|now| number(xid) <= number(&now.xid))
+            inspection.checkpoint.as_ref().is_none_or(|now| number(xid) <= number(&now.xid))
         };
         match (&record.confirmed_xid, at) {
             (Some(xid), _) if inspection.has_same_xids() && is_past(xid) => {

@@ -8,9 +8,9 @@ use crate::connect::admin::Admin;
 use crate::connect::sqlstate::Operation;
 use crate::error::{Error, FatalProblem, Reason};
 use crate::preflight;
-use crate::preflight::checks::INIT;
 use crate::preflight::coverage::table_array;
 use crate::preflight::inspect::Inspection;
+use crate::preflight::schema_version::INIT;
 use crate::sql::target::RelayTarget;
 
 const WHAT: &str = "look for an earlier polling relay";

@@ -39,7 +39,7 @@ pub struct LeaseHolder {
 
 impl std::fmt::Display for LeaseHolder {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        // The version shows commands which requests this relay understands. Releases before 0.3 omit it.
+        // The version tells a command whether its hash of the mapping is comparable with the relay's.
         write!(f, "{:016x}/{}/{}", self.process, self.session, env!("CARGO_PKG_VERSION"))
     }
 }
@@ -86,7 +86,7 @@ impl Lease {
 
     /// Takes the lease, reads one event and runs a round, in a transaction that the caller rolls back. If a relay has
     /// the lease, this acts in its name, and delays its next round until the rollback.
-    pub(crate) async fn rehearse(admin: &Admin, target: &RelayTarget) -> Result<(), Error> {
+    pub async fn rehearse(admin: &Admin, target: &RelayTarget) -> Result<(), Error> {
         let as_holder = |holder: &str| {
             let arguments = format!("{}, {}", literal(target.slot()), literal(holder));
             Self { admin: admin.clone(), arguments, duration: Duration::ZERO, confirmed: 0, keeper: None }

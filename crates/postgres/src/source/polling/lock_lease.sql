@@ -1,3 +1,2 @@
 -- Locks and returns the lease of the relay $1. There is no row if its holder has released it.
--- Schema: 5 and later
 select holder, confirmed, seen from postrider.poller where slot = $1 and holder is not null for update

@@ -128,9 +128,7 @@ impl Reader {
             Some(followed) => vec![followed.name.schema.as_bytes(), followed.name.name.as_bytes()],
             None if table == COMMAND_TABLE => vec![b"postrider", b"command"],
             None => {
-                return Err(Error::Outage(
-                    "a table has a new trigger, which requires a new session".to_owned(),
-                ));
+                return Err(Error::Outage("a table has a new trigger, which requires a new session".into()));
             }
         };
         let (mut types, mut omitted) = (Vec::new(), Vec::new());

@@ -8,8 +8,6 @@
 //!
 //! - The commit waits for the synchronous standbys. PostgreSQL can take an acknowledgement for a standby's reply, so the
 //!   relay may acknowledge only what they have.
-//!
-//! Until `init` has upgraded the schema, the position is an upper bound in `postrider.relay`, and is never skipped to.
 
 use futures_util::future::join3;
 use postrider_relay::Lsn;
@@ -19,15 +17,12 @@ use crate::connect::admin::{Admin, QUERY_TIMEOUT};
 use crate::connect::sqlstate::Operation;
 use crate::error::Error;
 use crate::preflight::relay_row;
-use crate::preflight::schema_level::SchemaLevel;
 use crate::sql::quote::literal;
 
 const WHAT: &str = "store the slot's position";
 
 const STORE: &str = include_str!("acknowledged/store.sql");
 const STORE_LOCALLY: &str = include_str!("acknowledged/store_locally.sql");
-const STORE_IN_ROW: &str = include_str!("acknowledged/store_in_row.sql");
-const LOCK_ROW: &str = include_str!("acknowledged/lock_row.sql");
 
 /// How long the server waits for the synchronous standbys. It is below [`QUERY_TIMEOUT`], because the checks share the
 /// connection.
@@ -38,22 +33,11 @@ const NEXT_XID: &str = "pg_snapshot_xmax(pg_current_snapshot())::text::bigint as
 /// Returns the position below which every event is delivered, and stores it if necessary. If the slot is behind it, the
 /// synchronous standbys have it. Call this before reading, once the recovery loop has accepted the slot.
 pub async fn start_storing_positions(admin: &Admin, slot: &str) -> Result<Lsn, Error> {
-    let statement = store_statement(admin).await?;
-    if statement == LOCK_ROW {
-        return Ok(Lsn(0));
-    }
-    let (stored, limit) = if admin.has_acknowledgements() {
-        (
-            "postrider.stored_position(r.slot)",
-            "case when r.acknowledged_lsn is null then postrider.stored_position(r.slot) end".to_owned(),
-        )
-    } else {
-        ("null", relay_row::acknowledged_in_row("to_jsonb(r)"))
-    };
     let read = format!(
-        "select s.confirmed_flush_lsn::text as slot, {stored}::text as stored, {limit}::text as bound
+        "select s.confirmed_flush_lsn::text as slot, postrider.stored_position(r.slot)::text as stored,
+           case when r.acknowledged_lsn is null then postrider.stored_position(r.slot)::text end as bound
          from postrider.relay r join pg_replication_slots s on {} where r.slot = $1",
-        relay_row::is_in_place(admin)
+        relay_row::is_in_place()
     );
     // Without a row, another client has taken the slot since it was checked.
     let row = admin.query(WHAT, Operation::Relay, &read, &[slot]).await?.pop();
@@ -65,8 +49,7 @@ pub async fn start_storing_positions(admin: &Admin, slot: &str) -> Result<Lsn, E
         store_position(admin, slot, None, delivered).await?;
     } else if lsn("bound") != Some(delivered) {
         let parameters = [Some(slot), Some(&*delivered.to_string()), None].map(|value| value.map(literal));
-        let statements =
-            format!("set local synchronous_commit = local; {}", block(statement, &parameters, ""));
+        let statements = format!("set local synchronous_commit = local; {}", block(&parameters, ""));
         admin.batch(WHAT, Operation::Relay, &statements).await?;
     }
     Ok(delivered)
@@ -88,7 +71,7 @@ pub async fn store_position(
     // `statement_timeout` does not apply to the commit that follows a statement, but it does to one inside a DO block. The
     // wait therefore ends even if this process is killed. Such a block must be alone in its message.
     let commit = "set local synchronous_commit = on; commit;";
-    let write = block(store_statement(admin).await?, &parameters, commit);
+    let write = block(&parameters, commit);
     let before = format!(
         "set statement_timeout = '{STANDBY_TIMEOUT}';
          select {NEXT_XID}, (pg_current_wal_insert_lsn() = '{position}')::integer as is_at_end"
@@ -116,12 +99,10 @@ pub async fn store_busy_position(
     walsender: i32,
     position: Lsn,
 ) -> Result<(), Error> {
-    if admin.has_acknowledgements() {
-        let (statement, text) = (admin.prepared(WHAT, STORE_LOCALLY).await?, position.to_string());
-        let execution = async { admin.0.client.raw.execute(&statement, &[&slot, &text, &walsender]).await };
-        if admin.with_timeout(WHAT, Operation::Relay, QUERY_TIMEOUT, execution).await? > 0 {
-            return Ok(());
-        }
+    let (statement, text) = (admin.prepared(WHAT, STORE_LOCALLY).await?, position.to_string());
+    let execution = async { admin.0.client.raw.execute(&statement, &[&slot, &text, &walsender]).await };
+    if admin.with_timeout(WHAT, Operation::Relay, QUERY_TIMEOUT, execution).await? > 0 {
+        return Ok(());
     }
     store_position(admin, slot, Some(walsender), position).await.map(drop)
 }
@@ -131,19 +112,9 @@ pub async fn next_xid(admin: &Admin) -> Result<i64, Error> {
     Ok(admin.query(WHAT, Operation::Relay, &format!("select {NEXT_XID}"), &[]).await?[0].get("next_xid"))
 }
 
-async fn store_statement(admin: &Admin) -> Result<&'static str, Error> {
-    Ok(if admin.has_acknowledgements() {
-        STORE
-    } else if SchemaLevel::read(admin).await? >= SchemaLevel::SCHEDULING {
-        STORE_IN_ROW
-    } else {
-        LOCK_ROW
-    })
-}
-
-/// A DO block that runs `statement` with the literals in `parameters`, fails unless it has found a row, and then runs
+/// A DO block that runs [`STORE`] with the literals in `parameters`, fails unless it has found a row, and then runs
 /// `ending`.
-fn block(statement: &str, parameters: &[Option<String>; 3], ending: &str) -> String {
+fn block(parameters: &[Option<String>; 3], ending: &str) -> String {
     let [slot, position, walsender] = parameters.each_ref().map(|value| value.as_deref().unwrap_or("null"));
     let body = format!(
         "declare
@@ -156,7 +127,7 @@ fn block(statement: &str, parameters: &[Option<String>; 3], ending: &str) -> Str
            end if;
            {ending}
          end",
-        literal(statement)
+        literal(STORE)
     );
     format!("do {}", literal(&body))
 }

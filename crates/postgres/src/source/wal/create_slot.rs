@@ -139,7 +139,7 @@ async fn wait_for_cleanup(admin: &Admin, target: &RelayTarget, creator: i32) -> 
         }
         Ok(())
     };
-    let late = || Error::Outage("cancel the creation of the slot: timed out".to_owned());
+    let late = || Error::Outage("cancel the creation of the slot: timed out".into());
     timeout(QUERY_TIMEOUT, gone).await.map_err(|_| late())?
 }
 
@@ -165,9 +165,7 @@ async fn find_blockers(admin: &Admin, pid: i32) -> Result<Vec<Blocker>, Error> {
 async fn backend_pid(admin: &Admin) -> Result<i32, Error> {
     let rows =
         admin.query("read the backend pid", Operation::Replicate, "select pg_backend_pid()", &[]).await?;
-    rows.first()
-        .map(|row| row.get(0))
-        .ok_or_else(|| Error::Outage("read the backend pid: no result".to_owned()))
+    rows.first().map(|row| row.get(0)).ok_or_else(|| Error::Outage("read the backend pid: no result".into()))
 }
 
 fn timeout_problem(target: &RelayTarget, options: SlotOptions, blockers: &[Blocker]) -> FatalProblem {

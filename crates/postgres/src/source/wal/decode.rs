@@ -4,8 +4,7 @@
 
 use bytes::Bytes;
 use pgwire_replication::protocol::{ReplicationCopyData, parse_copy_data};
-use postrider_relay::internal::decode_frame;
-use postrider_relay::{Frame, Lsn};
+use postrider_relay::{Frame, Lsn, decode_frame};
 
 use crate::connect::wire::WireError;
 

@@ -5,7 +5,7 @@ use tokio::time::timeout;
 use crate::connect::admin::{Admin, QUERY_TIMEOUT};
 use crate::connect::sqlstate::{self, Operation};
 use crate::connect::wire::WireError;
-use crate::error::{Condition, Error, FatalProblem, Reason};
+use crate::error::{Error, FatalProblem, Reason};
 use crate::preflight;
 use crate::preflight::inspect::Inspection;
 use crate::preflight::server_faults::Fault;
@@ -59,7 +59,7 @@ pub(super) async fn classify_error(
     ended: &WireError,
     open: Option<OpenTransaction>,
 ) -> Error {
-    let outage = || Error::Outage(format!("stream the slot {}: {ended}", target.slot()));
+    let outage = || ended.clone().into_outage(&format!("stream the slot {}", target.slot()));
     let WireError::Server { code, message } = ended else { return outage() };
     let inspect = async || timeout(QUERY_TIMEOUT, preflight::inspect(admin, target)).await;
     // A known fault of the server has the same message, but occurs between transactions.
@@ -101,7 +101,7 @@ pub(super) async fn classify_error(
                 sends what is still in the outbox";
             FatalProblem::new(Reason::SlotLost, what, why).fixes(REPLACE_SLOT).into()
         }
-        INTERNAL_ERROR => Error::with_condition(Condition::Decoding, ended),
+        INTERNAL_ERROR => Error::decoding_failure(ended),
         "55006" => Error::Standby { pid: inspection.slot_holder() },
         // The slot exists, so the undefined object is the publication as of the slot's position.
         "42704" => {

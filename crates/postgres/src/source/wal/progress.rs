@@ -32,7 +32,7 @@ pub struct Blocker {
     /// Its `application_name`, if visible.
     pub application: Option<String>,
     /// How long it has been open, if visible.
-    pub open_for: Option<Duration>,
+    pub(crate) open_for: Option<Duration>,
 }
 
 impl fmt::Display for Blocker {

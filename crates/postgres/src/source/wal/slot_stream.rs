@@ -113,7 +113,7 @@ impl SlotStream {
             End::Failed(error) => {
                 classify_error(&self.session.admin(), &self.session.target, error, self.position.open()).await
             }
-            End::Doubt(doubt) => Error::Outage(doubt.cause.clone()),
+            End::Doubt(doubt) => Error::Outage(doubt.cause.clone().into()),
         })
     }
 
@@ -159,7 +159,6 @@ impl SlotStream {
     }
 
     /// Whether an insert or a logical message has arrived that a restart at `position` would read again.
-    #[doc(hidden)]
     pub fn has_events_after(&self, position: Lsn) -> bool {
         self.position.has_events_after(position)
     }

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
-use postrider_relay::internal::{Assembler, Committed, Question};
+use postrider_relay::{Assembler, Committed, Question};
 use tokio::sync::watch;
 use tokio::time::sleep;
 

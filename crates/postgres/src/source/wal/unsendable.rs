@@ -83,11 +83,7 @@ pub async fn unsendable_lock(admin: &Admin, slot: &str) -> Result<Option<Unsenda
 }
 
 /// Fails if a relay is blocked on this slot. Used by `doctor`.
-pub(crate) async fn check_not_blocked(
-    admin: &Admin,
-    slot: &str,
-    inspection: &Inspection,
-) -> Result<(), Error> {
+pub async fn check_not_blocked(admin: &Admin, slot: &str, inspection: &Inspection) -> Result<(), Error> {
     let Some(UnsendableLock { pid, is_settled, past }) = unsendable_lock(admin, slot).await? else {
         return Ok(());
     };

@@ -6,7 +6,7 @@ use tokio_postgres::types::PgLsn;
 
 use crate::connect::admin::{Admin, QUERY_TIMEOUT};
 use crate::connect::sqlstate::Operation;
-use crate::error::Error;
+use crate::error::{Error, Outage};
 use crate::preflight::own_tables::check_own_tables;
 use crate::preflight::relay_row;
 use crate::preflight::source_kind::Source;
@@ -33,10 +33,10 @@ pub enum Wait {
         /// The wait also ends when that relay has confirmed this position.
         until: Option<Lsn>,
     },
-    /// Every walsender is in use, as this text says.
-    Walsender(String),
-    /// The tables of polling need the repair that this text describes.
-    PollingTables(String),
+    /// Every walsender is in use, as this outage says.
+    Walsender(Outage),
+    /// The tables of polling need the repair that this outage describes.
+    PollingTables(Outage),
 }
 
 impl Wait {
@@ -45,7 +45,10 @@ impl Wait {
         match error {
             Error::Standby { pid: Some(pid) } => Some(Self::Slot { pid: *pid, delivered: None }),
             Error::Standby { pid: None } => Some(Self::Recovery),
-            _ => error.is_too_many_connections().then(|| Self::Walsender(error.to_string())),
+            Error::Outage(outage) if outage.is_too_many_connections() => {
+                Some(Self::Walsender(outage.clone()))
+            }
+            Error::Outage(_) | Error::Stop(_) => None,
         }
     }
 
@@ -54,7 +57,7 @@ impl Wait {
         match self {
             Self::Slot { pid, .. } => Error::Standby { pid: Some(pid) },
             Self::Recovery | Self::Lease { .. } => Error::Standby { pid: None },
-            Self::Walsender(why) | Self::PollingTables(why) => Error::Outage(why),
+            Self::Walsender(outage) | Self::PollingTables(outage) => Error::Outage(outage),
         }
     }
 
@@ -86,8 +89,8 @@ impl Wait {
                 );
                 Ok(ask(admin, &question).await?.get(0))
             }
-            Self::PollingTables(why) => {
-                Ok(check_own_tables(admin).await.is_err_and(|error| error.to_string() == *why))
+            Self::PollingTables(outage) => {
+                Ok(check_own_tables(admin).await.is_err_and(|error| error.to_string() == outage.message))
             }
         }
     }
@@ -101,7 +104,7 @@ async fn has_slot(
     pid: i32,
     delivered: Option<&mut DeliveredPosition>,
 ) -> Result<bool, Error> {
-    let (name, limit) = (literal(slot), relay_row::limit(admin));
+    let (name, limit) = (literal(slot), relay_row::limit());
     let question = format!(
         "select s.active_pid, s.confirmed_flush_lsn, pg_current_wal_lsn() as wal_lsn,
            (select (s.confirmed_flush_lsn > {limit}) is not true from postrider.relay r where r.slot = {name}) as is_in_place

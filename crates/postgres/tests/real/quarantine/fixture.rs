@@ -1,13 +1,14 @@
-//! A fixture with one method per quarantine job, and builders for rows.
+//! A fixture with one method per quarantine task, and builders for rows.
 
 use anyhow::{Result, bail};
 use bytes::Bytes;
 use postrider_postgres::{Quarantine, SlotStream};
+use postrider_relay::quarantine::task::{Arrival, Task, TaskOutput};
 use postrider_relay::quarantine::{
-    AggregateHash, Job, JobResult, NewRow, ParkedAggregate, PositionPage, Request, RowToRetry, Scope,
-    StoredMessage,
+    AggregateHash, FailedRetry, NewRow, ParkedAggregate, PositionPage, Request, RowCause, Scope,
+    StoredMessage, StoredRow,
 };
-use postrider_relay::{AggregateKey, HeaderValue, Lsn, Position, Reason};
+use postrider_relay::{AggregateKey, HeaderValue, Lsn, OperatorAction, Position, Reason};
 
 use crate::support::TestEnv;
 
@@ -39,55 +40,52 @@ impl Fixture {
         row(self.at(n), aggregate)
     }
 
+    pub(super) async fn perform(&mut self, task: &Task) -> Result<TaskOutput> {
+        Ok(self.quarantine.perform_task(task).await?.output)
+    }
+
+    /// Returns the number of new rows.
     pub(super) async fn store(&mut self, rows: Vec<NewRow>) -> Result<u64> {
-        match self.quarantine.perform(&Job::Store(rows)).await? {
-            JobResult::Stored { new } => Ok(new),
-            other => bail!("stored: {other:?}"),
-        }
+        Ok(self.quarantine.perform_task(&Task::Store(rows)).await?.change.quarantined.try_into()?)
     }
 
     pub(super) async fn open(
         &mut self,
         positions: usize,
     ) -> Result<(Vec<ParkedAggregate>, u64, bool, PositionPage)> {
-        match self.quarantine.perform(&Job::Open { positions }).await? {
-            JobResult::Opened { parked, undelivered, released, page } => {
+        match self.perform(&Task::Open { positions }).await? {
+            TaskOutput::Opened { parked, undelivered, released, page, .. } => {
                 Ok((parked, undelivered, released, page))
             }
             other => bail!("opened: {other:?}"),
         }
     }
 
+    async fn change(&mut self, task: &Task) -> Result<(u64, Vec<AggregateHash>)> {
+        match self.perform(task).await? {
+            TaskOutput::Changed { rows, aggregates } => Ok((rows, sorted(aggregates))),
+            other => bail!("changed: {other:?}"),
+        }
+    }
+
     /// The rows moved, and the aggregates.
     pub(super) async fn release(&mut self, request: &Request) -> Result<(u64, Vec<AggregateHash>)> {
-        match self.quarantine.perform(&Job::Release(request.clone())).await? {
-            JobResult::Released { rows, aggregates } => Ok((rows, sorted(aggregates))),
-            other => bail!("released: {other:?}"),
-        }
+        self.change(&streamed(OperatorAction::Retry, request)).await
     }
 
     /// The rows moved, and the aggregates that are free.
     pub(super) async fn discard(&mut self, request: &Request) -> Result<(u64, Vec<AggregateHash>)> {
-        match self.quarantine.perform(&Job::Discard(request.clone())).await? {
-            JobResult::Discarded { rows, free } => Ok((rows, sorted(free))),
-            other => bail!("discarded: {other:?}"),
-        }
+        self.change(&streamed(OperatorAction::Discard, request)).await
     }
 
     /// The rows moved, and the aggregates in which nothing is released.
     pub(super) async fn park(&mut self, request: &Request) -> Result<(u64, Vec<AggregateHash>)> {
-        match self.quarantine.perform(&Job::Park(request.clone())).await? {
-            JobResult::Parked { rows, aggregates } => Ok((rows, sorted(aggregates))),
-            other => bail!("parked: {other:?}"),
-        }
+        self.change(&streamed(OperatorAction::Park, request)).await
     }
 
     /// The rows moved, and the aggregates that are free.
     pub(super) async fn delivered(&mut self, positions: &[Position]) -> Result<(u64, Vec<AggregateHash>)> {
-        match self.quarantine.perform(&Job::Delivered(positions.to_vec())).await? {
-            JobResult::Delivered { rows, free } => Ok((rows, sorted(free))),
-            other => bail!("delivered: {other:?}"),
-        }
+        self.change(&Task::Delivered(positions.to_vec())).await
     }
 
     pub(super) async fn page(
@@ -96,15 +94,15 @@ impl Fixture {
         busy_rows: &[Position],
         rows: usize,
         bytes: usize,
-    ) -> Result<(Vec<RowToRetry>, bool)> {
-        let job = Job::Page {
+    ) -> Result<(Vec<StoredRow>, bool)> {
+        let task = Task::Page {
             busy: busy.iter().map(|id| key(id)).collect(),
             busy_rows: busy_rows.to_vec(),
             rows,
             bytes,
         };
-        match self.quarantine.perform(&job).await? {
-            JobResult::Page { rows, more } => Ok((rows, more)),
+        match self.perform(&task).await? {
+            TaskOutput::Page { rows, more } => Ok((rows, more)),
             other => bail!("page: {other:?}"),
         }
     }
@@ -124,6 +122,10 @@ impl Fixture {
             positions: positions.iter().map(|&n| self.at(n)).collect(),
         }
     }
+}
+
+pub(super) fn streamed(action: OperatorAction, request: &Request) -> Task {
+    Task::Request { action, request: request.clone(), arrival: Arrival::Stream }
 }
 
 pub(super) fn at(lsn: u64) -> Position {
@@ -154,7 +156,7 @@ pub(super) fn row(position: Position, aggregate: &str) -> NewRow {
         attempts: 12,
         aggregate: Some(AggregateKey::new("t", aggregate)),
         committed_us: 1_700_000_000_123_456,
-        draft: StoredMessage {
+        message: StoredMessage {
             exchange: Some("postrider".into()),
             routing_key: Some("t.e".into()),
             message_id: Some(format!("id {position}").into()),
@@ -162,7 +164,16 @@ pub(super) fn row(position: Position, aggregate: &str) -> NewRow {
             body: Some(Bytes::from(vec![b'x'; 300])),
             ..StoredMessage::default()
         },
+        cause: RowCause::Route,
+        due_us: None,
+        replay: None,
+        is_erased: false,
+        row_key: None,
     }
+}
+
+pub(super) fn failed(position: Position, reason: Reason, detail: &str, attempts: u32) -> FailedRetry {
+    FailedRetry { position, reason, detail: detail.to_owned(), cause: RowCause::Route, attempts }
 }
 
 pub(super) fn released(row: NewRow) -> NewRow {
@@ -173,6 +184,6 @@ pub(super) fn event_scoped(row: NewRow) -> NewRow {
     NewRow { scope: Scope::Event, ..row }
 }
 
-pub(super) fn positions(rows: &[RowToRetry]) -> Vec<Position> {
+pub(super) fn positions(rows: &[StoredRow]) -> Vec<Position> {
     rows.iter().map(|row| row.position).collect()
 }

@@ -3,7 +3,7 @@
 use anyhow::{Context as _, Result};
 use bytes::Bytes;
 use postrider_relay::quarantine::{NewRow, StoredMessage};
-use postrider_relay::{HeaderValue, Position};
+use postrider_relay::{HeaderValue, Position, Reason};
 use proptest::collection::vec;
 use proptest::option;
 use proptest::prelude::*;
@@ -33,13 +33,13 @@ fn headers() -> impl Strategy<Value = Vec<(std::sync::Arc<str>, HeaderValue)>> {
     })
 }
 
-fn draft() -> impl Strategy<Value = StoredMessage> {
-    (message(), vec(message(), 0..3)).prop_map(|(draft, mut further)| {
+fn with_extra_routes() -> impl Strategy<Value = StoredMessage> {
+    (message(), vec(message(), 0..3)).prop_map(|(first, mut further)| {
         // The outbox row is stored only for the first message.
-        for draft in &mut further {
-            draft.row = None;
+        for message in &mut further {
+            message.row = None;
         }
-        StoredMessage { further, ..draft }
+        StoredMessage { further, ..first }
     })
 }
 
@@ -71,8 +71,8 @@ fn message() -> impl Strategy<Value = StoredMessage> {
 async fn assert_round_trip(fixture: &mut Fixture, messages: Vec<(StoredMessage, i64)>) -> Result<()> {
     let parked: Vec<NewRow> = (1..)
         .zip(messages)
-        .map(|(n, (draft, committed_us))| NewRow {
-            draft,
+        .map(|(n, (message, committed_us))| NewRow {
+            message,
             committed_us,
             position: Position { index: u32::MAX - n, ..fixture.at(n.into()) },
             ..released(fixture.row(0, "a"))
@@ -83,8 +83,8 @@ async fn assert_round_trip(fixture: &mut Fixture, messages: Vec<(StoredMessage, 
     assert!(!more);
     assert_eq!(rows.len(), parked.len());
     for (row, parking) in rows.iter().zip(&parked) {
-        assert_eq!(row.fault, None);
-        assert_eq!(row.draft, parking.draft);
+        assert_eq!(row.failure, None);
+        assert_eq!(row.message, parking.message);
         assert_eq!((row.position, row.committed_us), (parking.position, parking.committed_us));
     }
     fixture.env.execute("truncate postrider.quarantine").await
@@ -92,10 +92,10 @@ async fn assert_round_trip(fixture: &mut Fixture, messages: Vec<(StoredMessage, 
 
 #[tokio::test(flavor = "multi_thread")]
 async fn arbitrary_messages_round_trip() -> Result<()> {
-    let mut fixture = Fixture::ready("quarantine_drafts").await?;
+    let mut fixture = Fixture::ready("quarantine_messages").await?;
     let mut runner = TestRunner::deterministic();
     let times = -60_000_000_000_000_000_i64..200_000_000_000_000_000;
-    let strategy = (draft(), times);
+    let strategy = (with_extra_routes(), times);
     let messages = (0..500)
         .map(|_| strategy.new_tree(&mut runner).map(|tree| tree.current()))
         .collect::<Result<Vec<_>, _>>()
@@ -175,12 +175,12 @@ async fn an_invalid_edit_is_reported() -> Result<()> {
             .await?;
         let (rows, _) = fixture.page(&[], &[], 1, 1).await?;
         let row = rows.first().context("find the row")?;
-        assert_eq!(row.fault.as_deref(), expected, "{edit}");
-        let is_empty = row.draft == StoredMessage::default();
+        assert_eq!(row.failure, expected.map(|text| (Reason::BadHeader, text.to_owned())), "{edit}");
+        let is_empty = row.message == StoredMessage::default();
         assert_eq!(is_empty, expected.is_some(), "{edit}");
         if !is_empty {
             let two = [("b".into(), HeaderValue::Text("x".into())), ("a".into(), HeaderValue::Bool(true))];
-            assert_eq!(row.draft.headers, two);
+            assert_eq!(row.message.headers, two);
         }
     }
     Ok(())

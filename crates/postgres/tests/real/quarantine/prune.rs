@@ -3,9 +3,10 @@
 use std::time::Duration;
 
 use anyhow::{Result, bail, ensure};
+use postrider_operator::diagnosis;
 use postrider_postgres::{FindingCode, Quarantine, Severity};
 use postrider_relay::Position;
-use postrider_relay::quarantine::{Job, JobResult};
+use postrider_relay::quarantine::task::{Task, TaskOutput};
 
 use testenv::eventually;
 
@@ -17,8 +18,8 @@ const WEEK: Duration = Duration::from_secs(7 * 86_400);
 impl Fixture {
     /// Returns the deleted rows, the deleted requests, and the position to continue from.
     async fn prune(&mut self, after: Option<Position>) -> Result<(u64, u64, Option<Position>)> {
-        match self.quarantine.perform(&Job::Prune { after, keep: WEEK }).await? {
-            JobResult::Pruned { rows, requests, next } => Ok((rows, requests, next)),
+        match self.perform(&Task::Prune { after, keep: WEEK }).await? {
+            TaskOutput::Pruned { rows, requests, next } => Ok((rows, requests, next)),
             other => bail!("pruned: {other:?}"),
         }
     }
@@ -151,7 +152,7 @@ async fn a_missing_delete_privilege_skips_pruning_and_is_reported_by_doctor() ->
         .await?;
     assert_eq!(fixture.prune(None).await?, (0, 0, None));
     let found = async |fixture: &Fixture| {
-        let findings = fixture.env.admin().await?.doctor(&fixture.env.target, &[]).await?;
+        let findings = diagnosis::doctor(&fixture.env.admin().await?, &fixture.env.target, &[], true).await?;
         anyhow::Ok(findings.into_iter().find(|finding| finding.cause == FindingCode::UsefulRight))
     };
     let Some(finding) = found(&fixture).await? else { bail!("the doctor finds nothing") };

@@ -2,11 +2,12 @@
 
 use anyhow::{Context as _, Result};
 use postrider_postgres::{Error, Quarantine, Reason, Server, SlotStream};
-use postrider_relay::quarantine::{FailedRetry, Job, JobResult};
+use postrider_relay::OperatorAction::{Discard, Park, Retry};
+use postrider_relay::quarantine::task::{Task, TaskOutput};
 
 use testenv::{Link, Protocol, Sql, eventually};
 
-use super::{Fixture, row};
+use super::fixture::{Fixture, failed, row, streamed};
 use crate::support::{LIMIT, TestEnv, expect_fatal, shared, socket_url};
 
 #[tokio::test(flavor = "multi_thread")]
@@ -18,12 +19,7 @@ async fn a_session_that_lost_the_slot_writes_nothing() -> Result<()> {
     let lost = fixture.stream.walsender_pid();
     drop(fixture.stream);
     fixture.env.slot_is_free().await?;
-    let put_back = FailedRetry {
-        position: super::at(fixture.start + 1),
-        reason: postrider_relay::Reason::Nacked,
-        detail: "x".to_owned(),
-        attempts: 1,
-    };
+    let put_back = failed(super::at(fixture.start + 1), postrider_relay::Reason::Nacked, "x", 1);
     let request = postrider_relay::quarantine::Request {
         position: super::at(fixture.start + 9),
         id: 1,
@@ -31,30 +27,30 @@ async fn a_session_that_lost_the_slot_writes_nothing() -> Result<()> {
         aggregates: super::keys(&["a"]),
         positions: Vec::new(),
     };
-    let jobs = [
-        Job::Store(vec![row(super::at(fixture.start + 3), "a")]),
-        Job::Release(request.clone()),
-        Job::Discard(request.clone()),
-        Job::Park(request),
-        Job::Delivered(vec![super::at(fixture.start + 1)]),
-        Job::PutBack(put_back),
-        Job::Prune { after: None, keep: std::time::Duration::ZERO },
-        Job::Open { positions: 1 },
+    let tasks = [
+        Task::Store(vec![row(super::at(fixture.start + 3), "a")]),
+        streamed(Retry, &request),
+        streamed(Discard, &request),
+        streamed(Park, &request),
+        Task::Delivered(vec![super::at(fixture.start + 1)]),
+        Task::PutBack(put_back),
+        Task::Prune { after: None, keep: std::time::Duration::ZERO },
+        Task::Open { positions: 1 },
     ];
     // First with the slot inactive, then with another session holding it.
     for holder in [false, true] {
         let next = if holder { Some(fixture.env.run().await?) } else { None };
-        for job in &jobs {
+        for task in &tasks {
             let mut quarantine =
                 Quarantine::connect(&fixture.env.server(), &fixture.env.target, Some(lost)).await?;
-            let refused = quarantine.perform(job).await;
+            let refused = quarantine.perform_task(task).await;
             let error = refused.expect_err("the slot is not ours");
             assert!(error.is_session_over(), "{error}");
             // The connection is unusable afterwards, and holds no lock.
-            assert!(quarantine.perform(job).await.is_err_and(|e| !e.is_session_over()));
+            assert!(quarantine.perform_task(task).await.is_err_and(|e| !e.is_session_over()));
             if let Some((_admin, stream)) = &next {
                 let mut other = connect(&fixture.env, stream).await?;
-                other.perform(&Job::Open { positions: 1 }).await?;
+                other.perform_task(&Task::Open { positions: 1 }).await?;
             }
         }
     }
@@ -93,7 +89,7 @@ async fn waiting(env: &TestEnv, count: i64) -> Result<()> {
 async fn losing_the_slot_during_a_lock_wait_writes_nothing() -> Result<()> {
     let mut fixture = Fixture::ready("quarantine_late").await?;
     let blocker = blocker("quarantine_late", "select from postrider.relay for update").await?;
-    let store = Job::Store(vec![fixture.row(1, "a")]);
+    let store = Task::Store(vec![fixture.row(1, "a")]);
     let Fixture { env, stream, quarantine, .. } = &mut fixture;
     let losing = async {
         waiting(env, 1).await?;
@@ -101,7 +97,7 @@ async fn losing_the_slot_during_a_lock_wait_writes_nothing() -> Result<()> {
         env.slot_is_free().await?;
         blocker.batch_execute("commit").await.context("release the lock")
     };
-    let (stored, lost) = tokio::join!(quarantine.perform(&store), losing);
+    let (stored, lost) = tokio::join!(quarantine.perform_task(&store), losing);
     lost?;
     let error = stored.expect_err("the slot was lost before the lock was there");
     assert!(error.is_session_over(), "{error}");
@@ -112,8 +108,8 @@ async fn losing_the_slot_during_a_lock_wait_writes_nothing() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_new_session_waits_for_the_previous_sessions_write() -> Result<()> {
     let mut fixture = Fixture::ready("quarantine_handover").await?;
-    let store = Job::Store(vec![fixture.row(1, "a")]);
-    // Blocks the store job at its INSERT.
+    let store = Task::Store(vec![fixture.row(1, "a")]);
+    // Blocks the store task at its INSERT.
     let blocker = blocker("quarantine_handover", "lock table postrider.quarantine in share mode").await?;
     let Fixture { env, stream, quarantine, .. } = &mut fixture;
     let handover = async {
@@ -123,19 +119,19 @@ async fn a_new_session_waits_for_the_previous_sessions_write() -> Result<()> {
         env.slot_is_free().await?;
         let (_admin, next) = env.run().await?;
         let mut successor = Quarantine::connect(&env.server(), target, Some(next.walsender_pid())).await?;
-        let open = Job::Open { positions: 10 };
+        let open = Task::Open { positions: 10 };
         let end = async {
             waiting(env, 2).await?;
             blocker.batch_execute("commit").await.context("release the lock")
         };
-        let (opened, ended) = tokio::join!(successor.perform(&open), end);
+        let (opened, ended) = tokio::join!(successor.perform_task(&open), end);
         ended?;
-        Ok::<JobResult, anyhow::Error>(opened?)
+        anyhow::Ok(opened?.output)
     };
-    let (stored, opened) = tokio::join!(quarantine.perform(&store), handover);
-    assert!(matches!(stored?, JobResult::Stored { new: 1 }));
+    let (stored, opened) = tokio::join!(quarantine.perform_task(&store), handover);
+    assert_eq!(stored?.change.quarantined, 1);
     let opened = opened?;
-    let JobResult::Opened { undelivered: 1, page, .. } = &opened else { panic!("{opened:?}") };
+    let TaskOutput::Opened { undelivered: 1, page, .. } = &opened else { panic!("{opened:?}") };
     assert_eq!(page.positions, [super::at(fixture.start + 1)]);
     Ok(())
 }
@@ -150,8 +146,8 @@ async fn a_frozen_relay_does_not_block_its_successor() -> Result<()> {
     let proxied = Server::parse(&link.through(&fixture.env.server_url))?;
     fixture.quarantine =
         Quarantine::connect(&proxied, &fixture.env.target, Some(fixture.stream.walsender_pid())).await?;
-    let store = Job::Store(vec![fixture.row(1, "a")]);
-    // Blocks the store job at its INSERT. The stalled link then hides the result.
+    let store = Task::Store(vec![fixture.row(1, "a")]);
+    // Blocks the store task at its INSERT. The stalled link then hides the result.
     let blocker = blocker(name, "lock table postrider.quarantine in share mode").await?;
     let Fixture { env, stream, quarantine, .. } = &mut fixture;
     let takeover = async {
@@ -168,36 +164,36 @@ async fn a_frozen_relay_does_not_block_its_successor() -> Result<()> {
         env.slot_is_free().await?;
         let (_admin, next) = env.run().await?;
         // The first attempt succeeds within the lock timeout.
-        let opened = connect(env, &next).await?.perform(&Job::Open { positions: 10 }).await?;
+        let opened = connect(env, &next).await?.perform_task(&Task::Open { positions: 10 }).await?;
         let sessions = "select count(*) from pg_stat_activity where pid = $1";
         let sessions: i64 = env.sql.query_one(sessions, &[&frozen]).await?.get(0);
         anyhow::ensure!(sessions == 0, "the frozen session is still there");
-        anyhow::Ok(opened)
+        anyhow::Ok(opened.output)
     };
     tokio::select! {
         biased;
         opened = takeover => {
             // The frozen transaction was rolled back.
-            let JobResult::Opened { undelivered: 0, .. } = opened? else { anyhow::bail!("something was stored") };
+            let TaskOutput::Opened { undelivered: 0, .. } = opened? else { anyhow::bail!("something was stored") };
         }
-        stored = quarantine.perform(&store) => anyhow::bail!("it is frozen: {stored:?}"),
+        stored = quarantine.perform_task(&store) => anyhow::bail!("it is frozen: {stored:?}"),
     }
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_cancelled_job_does_not_block_the_next_connection() -> Result<()> {
+async fn a_cancelled_task_does_not_block_the_next_connection() -> Result<()> {
     let mut fixture = Fixture::ready("quarantine_given_up").await?;
     let blocker = blocker("quarantine_given_up", "lock table postrider.quarantine in share mode").await?;
-    let release = Job::Release(fixture.request(9, &["a"], &[]));
-    // Cancel the job while it waits for the lock.
+    let release = streamed(Retry, &fixture.request(9, &["a"], &[]));
+    // Cancel the task while it waits for the lock.
     tokio::select! {
         biased;
-        released = fixture.quarantine.perform(&release) => panic!("nothing waited: {released:?}"),
+        released = fixture.quarantine.perform_task(&release) => panic!("nothing waited: {released:?}"),
         stuck = waiting(&fixture.env, 1) => stuck?,
     }
     // The connection has an open transaction and must not be reused.
-    let again = fixture.quarantine.perform(&Job::Open { positions: 1 }).await;
+    let again = fixture.quarantine.perform_task(&Task::Open { positions: 1 }).await;
     assert!(matches!(again, Err(Error::Outage(_))), "{again:?}");
     fixture.quarantine = connect(&fixture.env, &fixture.stream).await?;
     let opened = tokio::time::timeout(LIMIT, fixture.open(1)).await.context("wait for the lock")?;
@@ -211,7 +207,7 @@ async fn a_cancelled_job_does_not_block_the_next_connection() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn missing_tables_and_privileges_are_fatal_until_fixed() -> Result<()> {
     let mut fixture = Fixture::ready("quarantine_stops").await?;
-    let job = Job::Store(vec![fixture.row(1, "a")]);
+    let task = Task::Store(vec![fixture.row(1, "a")]);
     for (breaking, reason) in [
         ("drop table postrider.quarantine", Reason::NoSchema),
         ("revoke insert on postrider.quarantine from postrider_relay", Reason::Rights),
@@ -219,15 +215,19 @@ async fn missing_tables_and_privileges_are_fatal_until_fixed() -> Result<()> {
         ("revoke usage on schema postrider from postrider_relay", Reason::Rights),
     ] {
         fixture.env.execute(breaking).await?;
-        let problem = expect_fatal(fixture.quarantine.perform(&job).await)?;
+        let problem = expect_fatal(fixture.quarantine.perform_task(&task).await)?;
         assert_eq!(problem.reason, reason, "{breaking}: {problem}");
         fixture.env.apply(&problem).await?;
         fixture.quarantine = connect(&fixture.env, &fixture.stream).await?;
-        fixture.quarantine.perform(&job).await.with_context(|| format!("after the cure of {breaking}"))?;
+        fixture
+            .quarantine
+            .perform_task(&task)
+            .await
+            .with_context(|| format!("after the cure of {breaking}"))?;
         fixture.env.execute("delete from postrider.quarantine").await?;
     }
     fixture.env.execute("alter table postrider.quarantine drop column outbox_row").await?;
-    let problem = expect_fatal(fixture.quarantine.perform(&job).await)?;
+    let problem = expect_fatal(fixture.quarantine.perform_task(&task).await)?;
     assert_eq!(problem.reason, Reason::NoSchema, "{problem}");
     Ok(())
 }

@@ -12,7 +12,8 @@ fn completions_and_manual_pages_are_generated() {
         let script = String::from_utf8(done.stdout).expect("text");
         assert!(done.status.success() && script.contains("quarantine"), "{shell}: {script}");
     }
-    let folder = std::env::temp_dir().join(format!("postrider-man-{}", std::process::id()));
+    let parent = tempfile::tempdir().expect("create a folder");
+    let folder = parent.path().join("man");
     let done = postrider(&[], &["man", folder.to_str().expect("UTF-8")]);
     assert!(done.status.success(), "{done:?}");
     let page =
@@ -24,5 +25,4 @@ fn completions_and_manual_pages_are_generated() {
         assert!(first.contains(phrase), "{phrase} in {first}");
     }
     assert!(page("postrider-slot-advance.1").contains("\\-\\-to"));
-    fs::remove_dir_all(folder).expect("remove the pages");
 }

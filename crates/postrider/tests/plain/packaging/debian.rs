@@ -105,7 +105,7 @@ fn a_command_without_a_configuration_names_the_packaged_file() {
 fn a_missing_password_file_is_logged_as_an_error_and_restarts_the_service() {
     use std::os::unix::fs::MetadataExt as _;
 
-    let path = std::env::temp_dir().join(format!("postrider-journal-{}", std::process::id()));
+    let path = tempfile::NamedTempFile::new().expect("create a file").into_temp_path();
     let journal = fs::File::create(&path).expect("create a file");
     let file = journal.metadata().expect("inspect the file");
     let mut relay = std::process::Command::new(env!("CARGO_BIN_EXE_postrider"));
@@ -113,7 +113,6 @@ fn a_missing_password_file_is_logged_as_an_error_and_restarts_the_service() {
     relay.args(["--set", "postgres.password_file=/nonexistent/token", "run"]);
     assert_eq!(relay.status().expect("run the relay").code(), Some(2));
     let logged = fs::read_to_string(&path).expect("read the file");
-    fs::remove_file(path).expect("remove the file");
     assert!(logged.starts_with("<3>postrider: failed to read postgres.password_file"), "{logged}");
 
     let unit = fs::read_to_string(UNIT).expect("read the unit");
@@ -125,7 +124,7 @@ fn a_missing_password_file_is_logged_as_an_error_and_restarts_the_service() {
 fn the_files_of_an_overridden_url_are_not_opened() {
     const PRIVATE: &str =
         "postgres://a@b/c?sslmode=require&sslcert=/nonexistent/cert.pem&sslkey=/nonexistent/key.pem";
-    let path = std::env::temp_dir().join(format!("postrider-private-{}.toml", std::process::id()));
+    let path = tempfile::NamedTempFile::new().expect("create a file").into_temp_path();
     fs::write(&path, format!("postgres.url = '{PRIVATE}'")).expect("write the file");
     let in_file = ("POSTRIDER_CONFIG", path.to_str().expect("UTF-8"));
     for source in [in_file, ("POSTRIDER_POSTGRES_URL", PRIVATE)] {
@@ -135,15 +134,14 @@ fn the_files_of_an_overridden_url_are_not_opened() {
     }
     let done = postrider(&[in_file, ("POSTRIDER_POSTGRES_URL", "postgres://d@b/c")], &["config"]);
     assert!(done.status.success(), "{done:?}");
-    fs::remove_file(path).expect("remove the file");
 }
 
 #[test]
 fn packaged_configuration_is_valid_when_uncommented() {
     let text =
         fs::read_to_string(Path::new(CRATE).join("dist/debian/postrider.toml")).expect("read the file");
-    let folder = std::env::temp_dir().join(format!("postrider-etc-{}", std::process::id()));
-    fs::create_dir(&folder).expect("create a folder");
+    let temporary = tempfile::tempdir().expect("create a folder");
+    let folder = temporary.path();
     for (name, wanted) in [("passwords in the URLs", "# url"), ("passwords in files", "# ")] {
         let uncommented = text.lines().map(|line| match line.strip_prefix("# ") {
             Some(key) if line.starts_with(wanted) && key.contains(" = \"") => {
@@ -164,5 +162,4 @@ fn packaged_configuration_is_valid_when_uncommented() {
             "{name}: {printed}"
         );
     }
-    fs::remove_dir_all(folder).expect("remove the folder");
 }

@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use postrider_postgres::internal::prune::{check_partitions, sweep_cancellations, sweep_timers};
-use postrider_postgres::internal::{Activity, quarantine};
-use postrider_postgres::{Admin, Quarantine};
+use postrider_postgres::prune::{check_partitions, sweep_cancellations, sweep_timers};
+use postrider_postgres::quarantine::{self, view};
+use postrider_postgres::{Activity, Admin, Quarantine, preflight};
 use postrider_relay::quarantine::task::{Task, TaskOutput};
 
 use super::fixture::Dimension::{
@@ -78,11 +78,11 @@ async fn measure(database: &OldDatabase, operation: Operation) -> Result<Cost> {
     let admin = Admin::connect(&server).await?;
     if let Operation::Check = operation {
         // The relay keeps this connection and the result of the first check.
-        admin.inspect(&target).await?;
+        preflight::inspect(&admin, &target).await?;
     }
     let task = async {
         match operation {
-            Operation::Command(_) | Operation::Check => drop(admin.inspect(&target).await?),
+            Operation::Command(_) | Operation::Check => drop(preflight::inspect(&admin, &target).await?),
             Operation::IdlePass => {
                 Activity::read(&admin, &target).await?;
                 quarantine::check_due_times(&admin, &target, "", false).await?;
@@ -93,7 +93,7 @@ async fn measure(database: &OldDatabase, operation: Operation) -> Result<Cost> {
             Operation::CancellationSweep => {
                 ensure!(sweep_cancellations(&admin, &target).await?.unexamined == 0);
             }
-            Operation::QuarantineCount => drop(admin.undelivered(target.slot()).await?),
+            Operation::QuarantineCount => drop(view::undelivered(&admin, target.slot()).await?),
             Operation::QuarantineRetention => {
                 let mut quarantine = Quarantine::connect(&server, &target, None).await?;
                 let (mut after, keep) = (None, Duration::from_secs(7 * 86_400));

@@ -200,7 +200,7 @@ async fn the_configuration_is_shown_without_secrets() -> Result<()> {
     assert!(printed.contains("postgres://postrider_relay:***@127.0.0.1"), "{printed}");
     assert!(printed.contains("amqp://guest:***@127.0.0.1") && printed.contains(env.name()), "{printed}");
     // A password file can replace the password in the URL.
-    let file = std::env::temp_dir().join(env.scope.named("password"));
+    let file = tempfile::NamedTempFile::new()?.into_temp_path();
     std::fs::write(&file, "relay-secret\n").context("write the password")?;
     let url = env.relay_url().replace(":relay-secret@", "@");
     let program = env.program.clone().set("postgres.url", url).set("postgres.password_file", &file);
@@ -209,7 +209,7 @@ async fn the_configuration_is_shown_without_secrets() -> Result<()> {
     relay.expect_drain().await?;
     let (printed, _) = expect(&program, "config", 0).await?;
     assert!(printed.contains(Path::new(&file).to_str().context("UTF-8")?), "{printed}");
-    std::fs::remove_file(&file).context("remove the password")
+    Ok(())
 }
 
 #[tokio::test]

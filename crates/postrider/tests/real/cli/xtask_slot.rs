@@ -49,7 +49,7 @@ mod extended {
     async fn xtask_slot_matches_postrider_slot() -> Result<()> {
         let env = TestEnv::new("slot xtask").await?;
         let (binary, name) = (&env.admin, env.name());
-        let path = std::env::temp_dir().join(name);
+        let path = tempfile::NamedTempFile::new()?.into_temp_path();
         std::fs::write(&path, fake_cargo()).context("write the script")?;
         std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o755))
             .context("make it a program")?;
@@ -81,6 +81,6 @@ mod extended {
         }
         expect(binary, "slot drop --yes", 0).await?;
         assert!(command(&xtask, "slot create").await?.stdout.starts_with(&format!("slot {name}: created\n")));
-        std::fs::remove_file(&path).context("remove the script")
+        Ok(())
     }
 }

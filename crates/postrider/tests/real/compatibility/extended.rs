@@ -4,11 +4,13 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use anyhow::{Context as _, Result, ensure};
-use testenv::{Postgres, PostgresOptions};
+use testenv::{Postgres, PostgresOptions, eventually};
 
 use super::scenario::{self, wait_states};
-use super::{RELEASES, configuration, deferred, dumps, expect_entries, releases, releases_with, waiting};
-use crate::support::{TestEnv, command, expect};
+use super::{
+    RELEASES, configuration, deferred, dumps, expect_entries, is_supported, releases, releases_with, waiting,
+};
+use crate::support::{LIMIT, TestEnv, command, expect, expect_fatal_error};
 
 /// Relations, columns, indexes, function definitions, comments and privileges of the schema.
 const DEFINITIONS: &str = "
@@ -145,6 +147,23 @@ async fn upgrade(env: &TestEnv) -> Result<()> {
     Ok(())
 }
 
+/// Whether `init` runs before the relay starts, for each order that the release allows.
+fn upgrade_orders(release: &Path) -> &'static [bool] {
+    if is_supported(release) { &[false, true] } else { &[true] }
+}
+
+/// Checks that the relay and the commands refuse the schema, and that each of them says what to do.
+async fn expect_refusal(env: &TestEnv) -> Result<()> {
+    const PROBLEM: &str = "older than that of release 0.11.0";
+    assert_eq!(expect_fatal_error(&env.admin, &[PROBLEM]).await?.fixes, ["postrider init"]);
+    for line in ["quarantine retry --all", "recover", "doctor"] {
+        let (stdout, stderr) = expect(&env.admin, line, 1).await?;
+        let printed = stdout + &stderr;
+        ensure!(printed.contains(PROBLEM) && printed.contains("postrider init\n"), "{line}: {printed}");
+    }
+    expect(&env.admin, "init --dry-run", 0).await.map(drop)
+}
+
 async fn has_gaps(env: &TestEnv) -> Result<bool> {
     let status: serde_json::Value = serde_json::from_str(&expect(&env.program, "status --json", 0).await?.0)?;
     Ok(!status["gaps"].as_array().context("read the gaps")?.is_empty())
@@ -165,9 +184,12 @@ async fn stored_data_is_completed_before_and_after_init() -> Result<()> {
     let (server, fresh) = fresh_installation().await?;
     let mut with_deferred = 0;
     for release in releases()? {
-        for upgrade_first in [false, true] {
+        for upgrade_first in upgrade_orders(&release).iter().copied() {
             println!("{}, upgraded first: {upgrade_first}", release.display());
             let env = restore(&server, &release).await?;
+            if !is_supported(&release) {
+                expect_refusal(&env).await?;
+            }
             let has_deferred = deferred::is_supported(&env).await?;
             if upgrade_first {
                 upgrade(&env).await?;
@@ -198,9 +220,12 @@ async fn pending_polled_events_and_an_open_gap_survive_an_upgrade() -> Result<()
     let interface = scenario::run_polling(&fresh, true).await?;
     expect_entries("polling-interface.txt", &interface)?;
     for release in releases_with("polling.dump")? {
-        for upgrade_first in [false, true] {
+        for upgrade_first in upgrade_orders(&release).iter().copied() {
             println!("{}, upgraded first: {upgrade_first}", release.display());
             let env = load(&server, &release, "polling.dump").await?;
+            if !is_supported(&release) {
+                expect_refusal(&env).await?;
+            }
             if upgrade_first {
                 expect(&env.admin, "init", 0).await?;
             }
@@ -232,7 +257,8 @@ async fn timers_and_spilled_scheduled_and_cancelled_events_survive_an_upgrade() 
     let (mut with_timers, mut with_erasure) = (0, 0);
     // Every release that can schedule events can also poll.
     for release in releases_with("polling.dump")? {
-        for (polling, upgrade_first) in [(false, false), (false, true), (true, false), (true, true)] {
+        let orders = upgrade_orders(&release).iter();
+        for (polling, upgrade_first) in orders.flat_map(|first| [(false, *first), (true, *first)]) {
             println!("{}, polling: {polling}, upgraded first: {upgrade_first}", release.display());
             let env = if polling {
                 load(&server, &release, "polling.dump").await?
@@ -255,19 +281,75 @@ async fn timers_and_spilled_scheduled_and_cancelled_events_survive_an_upgrade() 
     Ok(())
 }
 
-/// The schemas of 0.8.0 and 0.9.0 differ, although both have version 12.
+/// Up to 0.13.0, a command could leave it to the relay to change the rows.
 #[tokio::test]
-async fn doctor_takes_neither_schema_of_version_12_for_a_damaged_one() -> Result<()> {
+async fn an_unapplied_request_takes_effect_after_an_upgrade() -> Result<()> {
+    const DISCARD: &str = "
+        insert into postrider.command (verb, argument)
+        select distinct 'discard', jsonb_build_object('slot', slot, 'before', pg_current_wal_lsn(),
+            'aggregates', jsonb_build_array(encode(aggregate_key, 'hex')), 'positions', jsonb_build_array())
+        from postrider.quarantine where aggregate_id = 'parked'";
     let (server, _) = fresh_installation().await?;
-    for release in ["0.8.0", "0.9.0"].map(|version| Path::new(RELEASES).join(version)) {
-        for env in [restore(&server, &release).await?, load(&server, &release, "polling.dump").await?] {
-            let doctor = command(&env.program, "doctor").await?.stdout;
-            ensure!(doctor.contains("are in place") && !doctor.contains("PR-015"), "{doctor}");
-            expect(&env.admin, "init", 0).await?;
-            // The `init` of those releases leaves the functions of a higher version alone.
-            assert_eq!(env.text("select (postrider.schema_version() > 12)::text").await?, "true");
+    for (version, loses_slot) in [("0.3.0", false), ("0.3.0", true), ("0.13.0", false), ("0.13.0", true)] {
+        println!("{version}, the slot is lost: {loses_slot}");
+        let env = restore(&server, &Path::new(RELEASES).join(version)).await?;
+        env.execute(DISCARD).await?;
+        if loses_slot {
+            env.execute(&format!("select pg_drop_replication_slot('{}')", env.name())).await?;
         }
+        expect(&env.admin, "init", 0).await?;
+        let mut relay = env.start_relay().await?;
+        wait_states(&env, "discarded discarded delivered delivered discarded").await?;
+        relay.expect_drain().await?;
     }
+    Ok(())
+}
+
+/// The `decide` of version 14 leaves the rows to a relay that has not recorded its session.
+#[tokio::test]
+async fn on_the_schema_of_0_13_a_decision_waits_for_a_starting_relay() -> Result<()> {
+    let (server, _) = fresh_installation().await?;
+    let env = load(&server, &Path::new(RELEASES).join("0.13.0"), "polling.dump").await?;
+    env.execute(&format!(
+        "update postrider.quarantine set state = 'parked' where state = 'waiting';
+         select postrider.acquire_lease('{}', '1/1', '1 hour', false)",
+        env.name()
+    ))
+    .await?;
+    let last_id = "select last_value::text from postrider.command_id_seq";
+    let before = env.text(last_id).await?;
+    let release = async {
+        eventually("an attempt", LIMIT, async || Ok((env.text(last_id).await? != before).then_some(())))
+            .await?;
+        env.execute("update postrider.poller set holder = null, lease_until = '-infinity'").await
+    };
+    tokio::try_join!(expect(&env.admin, "quarantine retry --all --no-wait", 0), release)?;
+    let applied =
+        format!("select bool_and(argument ? 'applied')::text from postrider.command where id > {before}");
+    assert_eq!(env.text(&applied).await?, "true");
+    assert_eq!(
+        env.text("select count(*)::text from postrider.quarantine where state = 'parked'").await?,
+        "0"
+    );
+    Ok(())
+}
+
+#[tokio::test]
+async fn doctor_and_the_inbox_commands_tell_old_schemas_from_supported_ones() -> Result<()> {
+    let (server, _) = fresh_installation().await?;
+    let previous = Path::new(RELEASES).join("0.13.0");
+    for env in [restore(&server, &previous).await?, load(&server, &previous, "polling.dump").await?] {
+        let doctor = command(&env.program, "doctor").await?.stdout;
+        ensure!(doctor.contains("are in place") && !doctor.contains("PR-015"), "{doctor}");
+        // A migration tool may apply schema.sql alone.
+        env.execute("drop function postrider.delivered_below").await?;
+        expect_refusal(&env).await?;
+        expect(&env.admin, "init", 0).await?;
+        expect(&env.admin, "quarantine list", 0).await?;
+    }
+    let env = restore(&server, &Path::new(RELEASES).join("0.6.0")).await?;
+    let (_, error) = expect(&env.admin, "inbox list", 1).await?;
+    ensure!(error.contains("cure: postrider init --inbox\n"), "{error}");
     Ok(())
 }
 

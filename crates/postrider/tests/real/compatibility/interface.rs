@@ -12,19 +12,23 @@ use testenv::relay::Program;
 #[derive(Default)]
 pub(super) struct Interface(pub(super) BTreeSet<String>);
 
-/// Arguments are listed individually, so that appending an optional one removes no entry.
+/// Lists the objects whose comment does not call them internal. Arguments are listed individually, so that appending an
+/// optional one removes no entry.
 const SQL_ENTRIES: &str = "
+with internal (name) as (
+    select object_names[2] from pg_description, pg_identify_object_as_address(classoid, objoid, objsubid)
+    where object_names[1] = 'postrider' and starts_with(description, 'Internal:')),
+routines as (
+    select * from information_schema.routines where routine_schema = 'postrider' and routine_name not in (table internal))
 select format('column %s.%s %s', table_name, column_name, udt_name)
-from information_schema.columns where table_schema = 'postrider'
+from information_schema.columns where table_schema = 'postrider' and table_name not in (table internal)
 union all
-select format('function %s returns %s', routine_name, type_udt_name)
-from information_schema.routines where routine_schema = 'postrider'
+select format('function %s returns %s', routine_name, type_udt_name) from routines
 union all
 select format('function %s %s %s %s %s', routine_name, lower(parameter_mode),
         rank() over (partition by specific_name, parameter_mode order by ordinal_position), parameter_name, p.udt_name)
     || case when parameter_default is null then '' else ' optional' end
-from information_schema.routines join information_schema.parameters p using (specific_name)
-where routine_schema = 'postrider'";
+from routines join information_schema.parameters p using (specific_name)";
 
 impl Interface {
     /// Walks the `--help` pages of all commands.

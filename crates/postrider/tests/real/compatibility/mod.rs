@@ -23,7 +23,7 @@ use testenv::Scope;
 
 use crate::support::TestEnv;
 use interface::Interface;
-use releases::{RELEASES, releases};
+use releases::{RELEASES, is_supported, releases};
 pub(crate) use releases::{configuration, releases_with};
 
 fn expect_entries(list: &str, current: &Interface) -> Result<()> {

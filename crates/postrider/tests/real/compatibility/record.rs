@@ -51,32 +51,23 @@ pub(super) async fn if_requested() -> Result<()> {
         write("fleet.yaml", example.context("find the chart's example")?)?;
         interface.add_chart_values(&released(&format!("{CHART}/values.schema.json"))?)?;
     }
-    add_entries("interface.txt", &interface.0, &revision)?;
+    add_entries("interface.txt", &interface.0)?;
 
     if released("sql/polling.sql").is_ok() {
         let env = empty_database().await?;
         let polling = scenario::run_polling(&env, can_schedule).await?;
-        add_entries("polling-interface.txt", &(&polling.0 - &interface.0), &revision)?;
+        add_entries("polling-interface.txt", &(&polling.0 - &interface.0))?;
         env.execute(&released("sql/roles.sql")?).await?;
         dumps::write(&folder.join("polling.dump"), env.name(), &dump(&env)?)?;
     }
     sql_versions::record(|name| released(&format!("sql/{name}.sql")))
 }
 
-/// Adds a release's entries to a list, except for SQL functions that only other SQL functions call.
-fn add_entries(list: &str, entries: &BTreeSet<String>, revision: &str) -> Result<()> {
+/// Adds a release's entries to a list.
+fn add_entries(list: &str, entries: &BTreeSet<String>) -> Result<()> {
     let path = Path::new(RELEASES).join(list);
     let mut all: BTreeSet<String> = std::fs::read_to_string(&path)?.lines().map(str::to_owned).collect();
-    for entry in entries - &all {
-        if let Some(function) = entry.strip_prefix("function ").and_then(|rest| rest.split(' ').next()) {
-            let mut grep = Command::new("git");
-            grep.args(["grep", "--quiet", "--word-regexp", function, revision, "--"]);
-            if !grep.args([":/crates", ":/docs/sql.md", ":/!*/tests/*"]).status()?.success() {
-                continue;
-            }
-        }
-        all.insert(entry);
-    }
+    all.extend(entries.iter().cloned());
     Ok(std::fs::write(path, Vec::from_iter(all).join("\n") + "\n")?)
 }
 

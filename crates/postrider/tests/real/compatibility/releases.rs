@@ -11,13 +11,21 @@ pub(super) fn releases() -> Result<Vec<PathBuf>> {
     let entries = std::fs::read_dir(RELEASES)?.map(|entry| Ok(entry?.path())).collect::<Result<Vec<_>>>()?;
     let mut folders: Vec<_> = entries.into_iter().filter(|entry| entry.is_dir()).collect();
     ensure!(folders.len() >= 2, "recorded releases are missing: {folders:?}");
-    folders.sort_by_cached_key(|folder| {
-        let name = folder.file_name().unwrap_or_default().to_string_lossy();
-        let (version, prerelease) = name.split_once('-').unwrap_or((&name, ""));
-        let numbers: Vec<u32> = version.split('.').map(|part| part.parse().expect("a version")).collect();
-        (numbers, prerelease.is_empty(), prerelease.to_owned())
-    });
+    folders.sort_by_cached_key(|folder| version(folder));
     Ok(folders)
+}
+
+/// A release's version, in a form that can be compared.
+fn version(release: &Path) -> (Vec<u32>, bool, String) {
+    let name = release.file_name().unwrap_or_default().to_string_lossy();
+    let (version, prerelease) = name.split_once('-').unwrap_or((&name, ""));
+    let numbers = version.split('.').map(|part| part.parse().expect("a version")).collect();
+    (numbers, prerelease.is_empty(), prerelease.to_owned())
+}
+
+/// Whether the current relay and commands run on a release's schema before `init` has upgraded it.
+pub(super) fn is_supported(release: &Path) -> bool {
+    version(release) >= version(Path::new("0.11.0"))
 }
 
 /// The releases whose recording includes the dump `file`.

@@ -60,8 +60,9 @@ async fn erasing_leaves_no_trace_of_an_aggregate_and_keeps_the_others() -> Resul
     assert_eq!(env.next_message().await?.message_id(), next);
     relay.wait_metric("postrider_quarantine_events", &[], 1.0).await?;
     relay.expect_drain().await?;
-    // A relay of release 0.3 leaves this column empty, and would send the event.
-    env.execute("update postrider.relay set decisions_seen = null").await?;
+    // A relay that may not read the requests records that, and would send the event.
+    env.execute(r#"update postrider.relay set decisions_seen = decisions_seen || '{"erasures": false}'"#)
+        .await?;
     emit(&env, "ada", "paid", "").await?;
     let (_, stderr) = expect(&operator, "erase --aggregate order/ada --yes --wait 1", 1).await?;
     assert!(stderr.contains("has not caught up"), "{stderr}");

@@ -154,42 +154,6 @@ async fn a_range_of_another_cluster_is_judged_by_its_time() -> Result<()> {
     relay.expect_drain().await
 }
 
-#[tokio::test]
-async fn a_relay_of_release_0_1_gets_no_request_that_it_would_misread() -> Result<()> {
-    tokio::try_join!(Box::pin(refuse_queue(Source::Wal)), Box::pin(refuse_queue(Source::Polling))).map(drop)
-}
-
-async fn refuse_queue(source: Source) -> Result<()> {
-    let env = on_source("old relay", source).await?;
-    let operator = operator(&env).await?;
-    emit(&env, "1", "placed", "").await?;
-    // This session holds the slot or the lease, and writes nothing that a relay of release 0.2 would write.
-    let holder = match source {
-        Source::Wal => {
-            let mut relay = env.start_relay().await?;
-            relay.wait_ready(LIMIT).await?;
-            env.execute(
-                "alter function postrider.stored_position rename to hidden_position;
-                 create function postrider.stored_position(text) returns pg_lsn return null::pg_lsn",
-            )
-            .await?;
-            Some(relay)
-        }
-        Source::Polling => {
-            env.execute(&format!("select postrider.acquire_lease('{}', '1/1', '1 hour', false)", env.name()))
-                .await?;
-            None
-        }
-    };
-    for command in ["replay --all --queue billing", "replay --cancel"] {
-        let (_, stderr) = expect(&operator, command, 1).await?;
-        assert!(stderr.contains("upgrade all relays"), "{stderr}");
-    }
-    assert_eq!(env.text("select is_called::text from postrider.command_id_seq").await?, "false");
-    drop(holder);
-    Ok(())
-}
-
 const TABLE: &str = "create table events (id serial primary key, aggregate_type text default 'order',
     aggregate_id text default '1', event_type text default 'placed', payload json default '{}', live boolean default true";
 

@@ -43,7 +43,10 @@ async fn wait_counts(program: &Program, args: &str, counts: [u64; 4]) -> Result<
     let waited = eventually(format!("verify {args} to count {counts:?}"), LIMIT, async || {
         let output = command(program, &format!("verify --consumer billing --json {args}")).await?;
         report = serde_json::from_str(&output.stdout).with_context(|| output.to_string())?;
-        ensure!(output.code == Some(i32::from(report["missing"] != 0)), "{output}");
+        ensure!(
+            output.code == Some(i32::from(report["missing"] != 0 || report["unproven"] != 0)),
+            "{output}"
+        );
         Ok((["handled", "waiting", "missing", "unknown"].map(|key| &report[key])
             == counts.map(Value::from).each_ref())
         .then_some(()))
@@ -179,7 +182,7 @@ async fn events_that_wait_are_withdrawn_or_may_be_pruned_are_not_missing() -> Re
 
     // The timers count from their due times, so only the old event is beyond the duplicate window.
     assert_eq!(missing_ids(&wait_counts(&operator, "--until 9999-01-01", [1, 4, 1, 1]).await?), [&fired]);
-    let (page, _) = expect(&operator, "verify --consumer billing --until now --type placed", 0).await?;
+    let (page, _) = expect(&operator, "verify --consumer billing --until now --type placed", 1).await?;
     assert!(
         page.contains("3   1 deferred, 1 failed, 1 quarantined\n") && page.contains("1 possibly pruned"),
         "{page}"
@@ -222,7 +225,7 @@ async fn an_own_table_is_compared_by_the_ids_of_the_matching_route() -> Result<(
         ("message.id", "main-{id}"),
     ];
     let mut env = TestEnv::with_tables("verify own", TABLE, &settings).await?;
-    let file = std::env::temp_dir().join(format!("{}.toml", env.name()));
+    let file = tempfile::NamedTempFile::new()?.into_temp_path();
     std::fs::write(
         &file,
         "[[route]]\nrabbitmq.routing_key = 'extra.{event_type}'\nmessage.id = 'extra-{id}'",
@@ -258,7 +261,7 @@ async fn an_own_table_is_compared_by_the_ids_of_the_matching_route() -> Result<(
     )
     .await?;
     wait_counts(&operator, "--bind extra.#", [3998, 1, 0, 1]).await?;
-    Ok(std::fs::remove_file(&file)?)
+    Ok(())
 }
 
 #[tokio::test]

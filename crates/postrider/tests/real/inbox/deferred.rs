@@ -197,7 +197,7 @@ async fn a_missing_grant_is_reported_once_a_message_is_deferred() -> Result<()> 
         expect(&operator, line, 0).await?;
     }
 
-    // An inbox of 0.3.0 has no such table.
+    // An inbox without `inbox_deferred.sql` has no such table.
     sql.batch_execute("drop table postrider.inbox_deferred cascade").await?;
     assert_eq!(listed(&operator, "").await?, "F received");
     expect_error(&operator, "inbox retry --consumer w --all", 1, "find such a deferred message").await?;

@@ -50,18 +50,26 @@ mod versioned {
     }
 
     #[tokio::test]
-    async fn a_pattern_that_the_exchange_ignores_causes_a_warning() -> Result<()> {
+    async fn a_wildcard_that_the_exchange_takes_literally_is_refused() -> Result<()> {
         let scope = Scope::shared("queue patterns").await?;
         let name = scope.name();
         let program =
             Program::new(BINARY).set("rabbitmq.url", scope.amqp_url()).set("rabbitmq.exchange", name);
         let declare = format!("queue declare {name} --bind order.*");
-        // The first two commands find no exchange. The others find one that differs from the configuration.
+        let (_, error) = expect(&program, &format!("queue declare {name} --bind # --bind order*"), 2).await?;
+        ensure!(error.contains("only as whole words") && error.contains("'order.*'"), "{error}");
         let direct = "--set rabbitmq.exchange_type=direct";
-        for flags in [&*format!("{direct} --dry-run"), direct, "--dry-run", "--set rabbitmq.declare=false"] {
-            let (printed, warning) = expect(&program, &format!("{declare} {flags}"), 0).await?;
-            ensure!(printed.starts_with("direct exchange"), "{flags}: {printed}");
-            ensure!(warning.contains("may match no event"), "{flags}: {warning}");
+        expect(&program, &format!("{declare} {direct}"), 2).await?;
+        let (printed, _) =
+            expect(&program, &format!("queue declare {name} --bind order.placed {direct}"), 0).await?;
+        ensure!(
+            printed.starts_with("direct exchange") && !printed.contains("present"),
+            "a refusal must create nothing: {printed}"
+        );
+        // The exchange now differs from the configuration.
+        for flags in ["--dry-run", "--set rabbitmq.declare=false"] {
+            let (_, error) = expect(&program, &format!("{declare} {flags}"), 2).await?;
+            ensure!(error.contains("has the type direct"), "{flags}: {error}");
         }
         let (_, warning) = expect(&program, &format!("{declare} --exchange {name}_topic"), 0).await?;
         ensure!(warning.is_empty(), "{warning}");

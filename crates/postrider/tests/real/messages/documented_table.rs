@@ -9,7 +9,7 @@ use crate::support::{Section, TestEnv, command, expect};
 async fn documented_custom_table_example_works() -> Result<()> {
     let mut env = TestEnv::uninitialized(Scope::shared("manual outbox").await?).await?;
     let section = Section::find("existing-tables.md", "Mapping a table")?;
-    let file = std::env::temp_dir().join(format!("{}.toml", env.name()));
+    let file = tempfile::NamedTempFile::new()?.into_temp_path();
     std::fs::write(&file, section.code_block("toml")?).context("write the configuration")?;
     env.admin = env.admin.clone().env("POSTRIDER_CONFIG", &file);
     env.program = env.program.clone().env("POSTRIDER_CONFIG", &file);
@@ -28,5 +28,5 @@ async fn documented_custom_table_example_works() -> Result<()> {
     assert_eq!((delivery.message_id(), &*delivery.routing_key), (&*id, "acme.customer.a%2Eb"));
     assert_eq!((delivery.text("aggregate_id"), delivery.text("x-tenant")), (Some("42"), Some("ACME")));
     relay.expect_drain().await?;
-    std::fs::remove_file(&file).context("remove the configuration")
+    Ok(())
 }

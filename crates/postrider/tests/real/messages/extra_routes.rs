@@ -10,7 +10,7 @@ const MASSTRANSIT: &str = "application/vnd.masstransit+json";
 #[tokio::test]
 async fn event_is_delivered_or_quarantined_with_all_its_messages() -> Result<()> {
     let mut env = TestEnv::new("further").await?;
-    let file = std::env::temp_dir().join(format!("{}.toml", env.name()));
+    let file = tempfile::NamedTempFile::new()?.into_temp_path();
     let section = Section::find("messages.md", "Several messages for an event")?;
     std::fs::write(&file, section.code_block("toml")?).context("write the configuration")?;
     for program in [&mut env.base.admin, &mut env.base.program] {
@@ -45,5 +45,5 @@ async fn event_is_delivered_or_quarantined_with_all_its_messages() -> Result<()>
     assert_eq!(content_type(&envelope), MASSTRANSIT);
     relay.expect_drain().await?;
     other.delete().await?;
-    std::fs::remove_file(&file).context("remove the configuration")
+    Ok(())
 }

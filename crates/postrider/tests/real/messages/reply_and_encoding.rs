@@ -79,11 +79,10 @@ async fn they_are_previewed_published_replayed_scheduled_and_spilled() -> Result
 #[tokio::test]
 async fn they_survive_the_quarantine_for_each_route() -> Result<()> {
     let mut env = TestEnv::with_tables("reply quarantine", TABLE, &SETTINGS).await?;
-    let file = std::env::temp_dir().join(format!("{}.toml", env.name()));
+    let file = tempfile::NamedTempFile::new()?.into_temp_path();
     std::fs::write(&file, ROUTE)?;
     env.base.program = env.program.clone().env("POSTRIDER_CONFIG", &file);
     let mut relay = env.start_relay().await?;
-    std::fs::remove_file(&file)?;
 
     // RabbitMQ accepts its name for direct replies only from a channel that consumes them.
     env.execute(

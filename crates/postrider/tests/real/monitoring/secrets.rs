@@ -1,8 +1,6 @@
 //! Puts a marker into every secret, payload and header, then searches all output, logs and HTTP responses for
 //! it.
 
-use std::path::PathBuf;
-
 use anyhow::{Context as _, Result, ensure};
 use testenv::relay::Program;
 
@@ -72,25 +70,13 @@ impl Search {
 }
 
 /// A temporary folder for secret files.
-struct Files(PathBuf);
+struct Files(tempfile::TempDir);
 
 impl Files {
-    fn new(env: &TestEnv) -> Result<Self> {
-        let folder = std::env::temp_dir().join(env.scope.named("files"));
-        std::fs::create_dir(&folder).context("make a folder")?;
-        Ok(Self(folder))
-    }
-
     fn write(&self, name: &str, text: &str) -> Result<String> {
-        let path = self.0.join(name);
+        let path = self.0.path().join(name);
         std::fs::write(&path, text).context("write a file")?;
         Ok(path.display().to_string())
-    }
-}
-
-impl Drop for Files {
-    fn drop(&mut self) {
-        let _ = std::fs::remove_dir_all(&self.0);
     }
 }
 
@@ -140,7 +126,7 @@ async fn write_events(env: &TestEnv) -> Result<()> {
 #[tokio::test]
 async fn secrets_never_appear_in_any_output() -> Result<()> {
     let env = TestEnv::new("secrets").await?;
-    let files = Files::new(&env)?;
+    let files = Files(tempfile::tempdir()?);
     let mut search = Search::default();
     let programs = programs(&env, &files).await?;
 

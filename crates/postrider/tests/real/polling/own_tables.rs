@@ -68,7 +68,7 @@ async fn a_quarantine_task_that_meets_row_level_security_first_is_retried() -> R
     for table in ["captured", "poller"] {
         env.execute(&format!("alter table postrider.{table} enable row level security")).await?;
         let (result, cause) = (prune().await, format!("{table} has row-level security"));
-        assert!(matches!(&result, Err(Error::Outage(text)) if text.contains(&cause)), "{result:?}");
+        assert!(matches!(&result, Err(Error::Outage(why)) if why.message.contains(&cause)), "{result:?}");
         env.execute(&format!("alter table postrider.{table} disable row level security")).await?;
         prune().await?;
     }

@@ -5,14 +5,14 @@ use std::sync::Arc;
 use anyhow::Result;
 use nix::sys::signal::Signal;
 use serde_json::json;
-use testenv::eventually;
 use testenv::link::Link;
 use testenv::link::frame::Protocol;
+use testenv::{Scope, Source, eventually};
 use tokio::time::timeout;
 
 use super::operator::park_many;
 use super::retries::{full_queue, setup, stall_after_publishing, write};
-use crate::support::{LIMIT, RelayProcess, TestEnv, count_states, expect, states};
+use crate::support::{BINARY, LIMIT, RelayProcess, TestEnv, count_states, expect, states};
 
 /// Stops the relay outside any transaction, so that it holds no lock that a command needs.
 async fn freeze(env: &TestEnv, relay: &RelayProcess) -> Result<()> {
@@ -86,6 +86,48 @@ async fn a_command_waits_only_for_events_that_the_relay_may_be_sending() -> Resu
     relay.expect_drain().await?;
     assert_eq!(states(&env.rows().await?), [("1", "discarded"), ("2", "discarded")]);
     Ok(())
+}
+
+#[tokio::test]
+async fn a_decision_holds_for_a_relay_that_is_still_starting() -> Result<()> {
+    tokio::try_join!(Box::pin(decide_at_start(Source::Wal)), Box::pin(decide_at_start(Source::Polling)))
+        .map(drop)
+}
+
+async fn decide_at_start(source: Source) -> Result<()> {
+    let base = testenv::TestEnv::with_source(Scope::shared("starting relay").await?, BINARY, source).await?;
+    let mut env = TestEnv::connect(base).await?;
+    env.set("retry.attempts", "1");
+    env.set("polling.lease_ms", "300000");
+    env.queue.unbind(env.name(), "#").await?;
+    let mut relay = env.start_relay().await?;
+    write(&env, 3, 1, "nowhere").await?;
+    env.wait_states(&[("1", "parked"), ("2", "parked"), ("3", "parked")]).await?;
+    env.queue.bind(env.name(), "#").await?;
+
+    // Until its first task, a relay has the slot or the lease, while the record still names its predecessor.
+    freeze(&env, &relay).await?;
+    env.execute(r#"update postrider.relay set decisions_seen = decisions_seen || '{"session": "previous"}'"#)
+        .await?;
+    for decision in
+        ["quarantine retry --all --no-wait", "quarantine discard --yes --aggregate order/1 --wait 1"]
+    {
+        expect(&env.admin, decision, 0).await?;
+    }
+    expect(&env.admin, "erase --yes --aggregate order/2 --wait 1", 0).await?;
+    let is_held = "select (postrider.active_session(slot) is not null)::text from postrider.relay";
+    assert_eq!(env.text(is_held).await?, "true");
+    let stored = "select string_agg(state, ' ' order by commit_lsn, index) from postrider.quarantine";
+    assert_eq!(env.text(stored).await?, "discarded discarded released");
+    let unapplied = "select count(*)::text from postrider.command where not argument ? 'applied'";
+    assert_eq!(env.text(unapplied).await?, "0");
+
+    relay.signal(Signal::SIGCONT)?;
+    let kept = env.text("select id::text from postrider.outbox where aggregate_id = '3'").await?;
+    assert_eq!(env.next_message().await?.message_id(), kept);
+    env.wait_acknowledged().await?;
+    relay.expect_drain().await?;
+    env.expect_empty_queue().await
 }
 
 #[tokio::test]

@@ -1,7 +1,5 @@
-//! The requests that `quarantine retry`, `park` and `discard` write, and how they report the result, if
-//! they cannot change the rows themselves. SQL statements simulate the relay.
-
-use std::time::Duration;
+//! The requests that `quarantine retry`, `park` and `discard` write, and how they report the result. SQL statements
+//! simulate the relay.
 
 use anyhow::{Context as _, Result};
 use serde_json::{Value, json};
@@ -9,16 +7,9 @@ use testenv::eventually;
 use testenv::relay::Output;
 
 use super::operator::park_many;
-use crate::support::{LIMIT, TestEnv, command, expect, observe_for};
+use crate::support::{LIMIT, TestEnv, command, expect};
 
 impl TestEnv {
-    /// The operator's role has the privileges of release 0.3, so its commands only submit requests.
-    async fn with_requests_only(test: &str) -> Result<Self> {
-        let env = Self::with_operator(test).await?;
-        env.execute("revoke execute on function postrider.decide from postrider_operator").await?;
-        Ok(env)
-    }
-
     /// The verbs and arguments of all requests.
     async fn requests(&self) -> Result<Vec<(String, Value)>> {
         // PostgreSQL 19 pads the second half of an LSN with zeros.
@@ -52,25 +43,20 @@ impl TestEnv {
     }
 }
 
-/// Simulates a relay that starts to retry order/1. [`DELIVER`] simulates the successful delivery.
-const RELEASE: &str =
-    "update postrider.quarantine set state = 'released', command_id = $id, changed_at = now()
-                       where aggregate_id = '1' and aggregate_type = 'order' and state = 'parked'
-                         and commit_lsn < 'FFFFFF/0'";
+/// Simulates the successful delivery of the released events.
 const DELIVER: &str = "update postrider.quarantine set state = 'delivered', changed_at = now()
                        where command_id = $id and state = 'released'";
 
 /// Parks another event of order/1 after the request, which therefore does not cover it.
 const LATER: &str = "insert into postrider.quarantine
-                     select (jsonb_populate_record(q, '{\"commit_lsn\": \"FFFFFF/0\"}')).*
-                     from postrider.quarantine q where index = 2 and state = 'parked'";
+                     select (jsonb_populate_record(q, '{\"commit_lsn\": \"FFFFFF/0\", \"state\": \"parked\"}')).*
+                     from postrider.quarantine q where index = 2";
 
 #[tokio::test]
 async fn retry_requests_whole_aggregates_and_waits_for_delivery() -> Result<()> {
-    let env = TestEnv::with_requests_only("quarantine retry").await?;
+    let env = TestEnv::with_operator("quarantine retry").await?;
     env.park_some().await?;
-    let output =
-        env.with_simulated_relay("quarantine retry --reason unrouted", &[LATER, RELEASE, DELIVER]).await?;
+    let output = env.with_simulated_relay("quarantine retry --reason unrouted", &[LATER, DELIVER]).await?;
     assert_eq!(output.code, Some(0), "{output}");
     let lines: Vec<&str> = output.stdout.lines().collect();
     assert_eq!(
@@ -83,7 +69,8 @@ async fn retry_requests_whole_aggregates_and_waits_for_delivery() -> Result<()> 
     let key = "select encode(aggregate_key, 'hex') from postrider.quarantine where index = 0";
     let key = env.text(key).await?;
     let before = env.text("select (argument ->> 'before')::pg_lsn::text from postrider.command").await?;
-    let argument = json!({ "slot": slot, "aggregates": [key], "positions": [], "before": before });
+    let argument =
+        json!({ "slot": slot, "aggregates": [key], "positions": [], "before": before, "applied": 3 });
     assert_eq!(env.requests().await?, [("retry".to_owned(), argument)]);
     let asked = "select requested_by from postrider.command";
     assert_eq!(env.text(asked).await?, env.scope.named("operator"));
@@ -99,17 +86,14 @@ async fn retry_requests_whole_aggregates_and_waits_for_delivery() -> Result<()> 
 
 #[tokio::test]
 async fn failed_retry_is_reported_with_its_reason() -> Result<()> {
-    let env = TestEnv::with_requests_only("quarantine again").await?;
+    let env = TestEnv::with_operator("quarantine again").await?;
     env.park_some().await?;
     let again = "update postrider.quarantine set state = 'parked', changed_at = now(), attempts = 24,
                    detail = 'still nobody' where command_id = $id and index > 0";
     let first = "update postrider.quarantine set state = 'delivered', changed_at = now()
                  where command_id = $id and index = 0";
     let output = env
-        .with_simulated_relay(
-            "quarantine retry --aggregate order/1 --json --wait 1000",
-            &[RELEASE, first, again],
-        )
+        .with_simulated_relay("quarantine retry --aggregate order/1 --json --wait 1000", &[first, again])
         .await?;
     assert_eq!(output.code, Some(1), "{output}");
     assert!(output.stderr.contains("2 events failed and went back to the quarantine"), "{output}");
@@ -136,61 +120,46 @@ async fn failed_retry_is_reported_with_its_reason() -> Result<()> {
 }
 
 #[tokio::test]
-async fn unread_request_remains_pending() -> Result<()> {
-    let env = TestEnv::with_requests_only("quarantine unread").await?;
+async fn a_retry_names_rows_by_position_and_aggregates_by_key() -> Result<()> {
+    let env = TestEnv::with_operator("quarantine names").await?;
     env.park_some().await?;
-    let (printed, stderr) = expect(&env.operator(), "quarantine retry --all --wait 1", 1).await?;
-    assert!(printed.ends_with("\n5 not read yet\n"), "{printed}");
-    assert!(
-        stderr.contains("the relay has not read the request within 1 s: it is stored and will be executed"),
-        "{stderr}"
-    );
     let (printed, _) = expect(&env.operator(), "quarantine retry --id m-3 --id m-4 --no-wait", 0).await?;
-    assert_eq!(printed, "request 2: retry 2 events\n");
+    assert_eq!(printed, "request 1: retry 2 events\n");
     let (document, _) = env.operator_json("quarantine retry --position 0/A0/0 --no-wait", 0).await?;
-    assert_eq!(document["requests"], json!([3]));
+    assert_eq!(document["requests"], json!([2]));
     assert_eq!((&document["followers"], &document["became"]), (&json!(2), &Value::Null));
     let requests = env.requests().await?;
-    assert_eq!(requests[0].1["aggregates"].as_array().map(Vec::len), Some(1), "{requests:?}");
     assert_eq!(requests[0].1["positions"], json!(["0/A0/3", "0/A0/4"]));
-    assert_eq!(requests[1].1["positions"], json!(["0/A0/3", "0/A0/4"]));
-    assert_eq!(requests[2].1["aggregates"], requests[0].1["aggregates"]);
+    assert_eq!(requests[1].1["aggregates"].as_array().map(Vec::len), Some(1), "{requests:?}");
     Ok(())
 }
 
 #[tokio::test]
-async fn command_stops_waiting_when_the_relay_skips_its_request() -> Result<()> {
-    let env = TestEnv::with_requests_only("quarantine left").await?;
+async fn a_role_that_may_not_decide_changes_nothing() -> Result<()> {
+    let env = TestEnv::with_operator("quarantine denied").await?;
     env.park_some().await?;
-    let past = format!("select pg_replication_slot_advance('{}', pg_current_wal_lsn())", env.name());
-    // Concurrent tests also write WAL, so keep advancing until the slot passes the LSN that the command saw.
-    let follow = async {
-        loop {
-            env.execute(&past).await?;
-            observe_for(Duration::from_millis(100)).await;
-        }
-    };
-    let operator = env.operator();
-    let output = tokio::select! {
-            biased;
-    output = command(&operator, "quarantine retry --id m-3 --wait 1000") => output?,
-            failed = follow => return failed,
-        };
-    assert_eq!(output.code, Some(1), "{output}");
-    assert!(output.stdout.ends_with("1 left in quarantine\n"), "{output}");
-    assert!(output.stderr.contains("has read the request and left 1 event in quarantine"), "{output}");
+    env.execute("select postrider.emit('order', '1', 'placed', '{}')").await?;
+    for (function, args) in
+        [("decide", "quarantine discard --all --yes"), ("erase_unstored", "erase --aggregate order/1 --yes")]
+    {
+        env.execute(&format!("revoke execute on function postrider.{function} from postrider_operator"))
+            .await?;
+        let (_, stderr) = expect(&env.operator(), args, 1).await?;
+        assert!(stderr.contains(&format!("function {function}")) && stderr.contains("cure: "), "{stderr}");
+    }
+    assert!(env.requests().await?.is_empty());
+    assert_eq!(env.text("select count(*)::text from postrider.outbox").await?, "1");
     Ok(())
 }
 
 #[tokio::test]
 async fn retry_reports_unfinished_and_concurrently_discarded_events() -> Result<()> {
-    let env = TestEnv::with_requests_only("quarantine others").await?;
+    let env = TestEnv::with_operator("quarantine others").await?;
     env.park_some().await?;
-    let output =
-        env.with_simulated_relay("quarantine retry --aggregate order/1 --wait 10", &[RELEASE]).await?;
-    assert_eq!(output.code, Some(1), "{output}");
-    assert!(output.stdout.ends_with("3 being sent\n"), "{output}");
-    assert!(output.stderr.contains("after 10 s 3 events still being sent"), "{output}");
+    let (printed, stderr) =
+        expect(&env.operator(), "quarantine retry --aggregate order/1 --wait 1", 1).await?;
+    assert!(printed.ends_with("3 waiting for a relay\n"), "{printed}");
+    assert!(stderr.contains("3 events will be sent when one starts"), "{stderr}");
     let other = "update postrider.quarantine set state = 'discarded', changed_at = now() where index = 3";
     let output = env.with_simulated_relay("quarantine retry --id m-3 --wait 1000", &[other]).await?;
     assert_eq!(output.code, Some(1), "{output}");
@@ -200,34 +169,22 @@ async fn retry_reports_unfinished_and_concurrently_discarded_events() -> Result<
 
 #[tokio::test]
 async fn park_cancels_a_retry() -> Result<()> {
-    let env = TestEnv::with_requests_only("quarantine park").await?;
+    let env = TestEnv::with_operator("quarantine park").await?;
     env.park_some().await?;
     let (printed, _) = expect(&env.operator(), "quarantine park --aggregate order/1", 0).await?;
     assert_eq!(printed, "nothing to park: no such event is retrying\n");
-    let park = "update postrider.quarantine set state = 'parked', command_id = $id, changed_at = now()
-                where state = 'released'";
-    let output = env.with_simulated_relay("quarantine park --all --json --wait 1000", &[park]).await?;
-    assert_eq!(output.code, Some(0), "{output}");
-    let document: Value = serde_json::from_str(&output.stdout)?;
+    let (document, _) = env.operator_json("quarantine park --all", 0).await?;
     assert_eq!((&document["verb"], &document["became"]["parked"]), (&json!("park"), &json!(1)), "{document}");
     assert_eq!(document["outcomes"][0]["became"], "parked");
     let requests = env.requests().await?;
     assert_eq!(requests[0].0, "park");
     assert_eq!(requests[0].1["aggregates"].as_array().map(Vec::len), Some(1), "{requests:?}");
-    // No relay reads the next request.
-    env.execute("update postrider.quarantine set state = 'released', command_id = null where index = 5")
-        .await?;
-    let (printed, stderr) = expect(&env.operator(), "quarantine park --all --wait 1", 1).await?;
-    assert!(
-        printed.ends_with("\n1 not read yet\n") && stderr.contains("it is stored and will be executed"),
-        "{printed}{stderr}"
-    );
     Ok(())
 }
 
 #[tokio::test]
 async fn discard_needs_confirmation_and_requests_only_matching_rows() -> Result<()> {
-    let env = TestEnv::with_requests_only("quarantine discard").await?;
+    let env = TestEnv::with_operator("quarantine discard").await?;
     env.park_some().await?;
     let (printed, stderr) = expect(&env.operator(), "quarantine discard --aggregate order/1", 2).await?;
     assert_eq!(printed, "");
@@ -241,16 +198,9 @@ async fn discard_needs_confirmation_and_requests_only_matching_rows() -> Result<
     assert_eq!(printed, "nothing to discard: no such event is quarantined or retrying\n");
     assert!(env.requests().await?.is_empty());
 
-    let discard = "update postrider.quarantine set state = 'discarded', command_id = $id, changed_at = now()
-                   where index = 2";
-    let output = env
-        .with_simulated_relay(
-            "quarantine discard --aggregate order/1 --reason follower --id m-2 --yes --json",
-            &[discard],
-        )
+    let (document, _) = env
+        .operator_json("quarantine discard --aggregate order/1 --reason follower --id m-2 --yes", 0)
         .await?;
-    assert_eq!(output.code, Some(0), "{output}");
-    let document: Value = serde_json::from_str(&output.stdout)?;
     assert_eq!(document["became"]["discarded"], 1, "{document}");
     assert_eq!(document["outcomes"][0]["became"], "discarded");
     let requests = env.requests().await?;
@@ -264,7 +214,7 @@ async fn discard_needs_confirmation_and_requests_only_matching_rows() -> Result<
     let lists =
         |request: &Value| ["aggregates", "positions"].map(|list| request[list].as_array().map(Vec::len));
     assert_eq!(lists(&requests[1].1), [Some(1), Some(1)], "{requests:?}");
-    assert_eq!(lists(&requests[2].1), [Some(2), Some(2)], "released rows are included: {requests:?}");
+    assert_eq!(lists(&requests[2].1), [Some(1), Some(1)], "released rows are included: {requests:?}");
     Ok(())
 }
 

@@ -53,11 +53,6 @@ async fn the_table_is_named_until_init_completes_its_removal() -> Result<()> {
     }
     expect_notice(&env.admin, "doctor", 0, "PR-118").await?;
     expect_notice(&env.admin, "init --source polling", 1, "completes the removal").await?;
-    let for_earlier_releases = format!(
-        "select postrider.check_coverage('{}', '{{postrider.outbox}}') #>> '{{gaps,0,table}}'",
-        env.name()
-    );
-    assert_eq!(env.text(&for_earlier_releases).await?, "public.tenant");
 
     expect_notice(&env.admin, "init --existing skip", 0, "did not read public.tenant for a time").await?;
     relay.wait_metric("postrider_table_unread", &[("table", "public.tenant")], 0.0).await?;

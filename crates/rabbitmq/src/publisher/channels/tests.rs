@@ -79,7 +79,7 @@ impl Fixture {
     }
 
     fn publish(&mut self, id: u64, predecessor: Option<u64>) {
-        self.0.publish(window(id, id, 2), predecessor.map(WindowId));
+        self.0.publish(Window { predecessor: predecessor.map(WindowId), ..window(id, id, 2) });
         self.0.write(Duration::ZERO, &mut self.1);
     }
 
@@ -121,7 +121,7 @@ fn later_requests_do_not_extend_the_wait_for_a_mute_broker() {
         let Fixture(mut channels, mut out) = Fixture::new(100, extra_lanes);
         let gave_up_at = (0..60).find(|&second| {
             let now = Duration::from_secs(second);
-            channels.publish(window(second, second, 1), None);
+            channels.publish(window(second, second, 1));
             channels.write(now, &mut out);
             let outage = channels.check_timeouts(now, &mut out);
             out.heartbeat();
@@ -215,7 +215,7 @@ proptest! {
             match step {
                 Step::Publish(messages, follows) => {
                     let predecessor = u64::checked_sub(published, 1).filter(|_| follows).map(WindowId);
-                    lanes.publish(window(published, published + 1, messages), predecessor);
+                    lanes.publish(Window { predecessor, ..window(published, published + 1, messages) });
                     published += 1;
                 }
                 Step::Sleep(ms) => now += Duration::from_millis(ms),

@@ -111,7 +111,6 @@ impl ParkedMessage {
     }
 
     /// Like [`not_utf8`](Self::not_utf8), but as the text of an error.
-    #[doc(hidden)]
     pub fn alteration(&self) -> Option<String> {
         self.not_utf8().as_deref().map(postrider_amqp::describe_alteration)
     }

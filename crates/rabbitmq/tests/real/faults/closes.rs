@@ -47,8 +47,8 @@ async fn a_connection_closed_by_a_message_reports_its_code() -> Result<()> {
     let mut publisher = Publisher::start(settings(&server.guest_url(), EXCHANGE)?);
     let limits = ready(&mut publisher).await?;
     let long = "h".repeat(limits.frame_max as usize);
-    let headed = message_with(1, EXCHANGE, "x", |draft| {
-        draft.headers = vec![("long".into(), postrider_relay::HeaderValue::Text(long.into()))];
+    let headed = message_with(1, EXCHANGE, "x", |stored| {
+        stored.headers = vec![("long".into(), postrider_relay::HeaderValue::Text(long.into()))];
     });
     publisher.publish(window(1, [headed]));
     let end = answer(&mut publisher).await?;
@@ -66,7 +66,7 @@ async fn a_channel_closed_while_writing_does_not_affect_others() -> Result<()> {
     client.queue(EXCHANGE, "orders", &[]).await?;
     link.rate(Some(4_000_000));
     let large = |number: u32, exchange: &str| {
-        message_with(number, exchange, "orders.x", |draft| draft.body = Some(vec![b'x'; 100_000].into()))
+        message_with(number, exchange, "orders.x", |stored| stored.body = Some(vec![b'x'; 100_000].into()))
     };
     publisher.publish(window(1, (0..120).map(|n| large(n, if n == 0 { "gone" } else { EXCHANGE }))));
     publisher.publish(window(2, (200..320).map(|n| large(n, EXCHANGE))));

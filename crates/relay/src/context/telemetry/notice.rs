@@ -68,6 +68,16 @@ pub enum Notice {
         /// This is never true for nacks.
         settled: bool,
     },
+    /// An event was dropped because an operator has erased it. Its aggregate is left out, because that name is part of
+    /// the erased data.
+    Erased {
+        /// The event's position.
+        position: Position,
+        /// The message id, if the row has a readable one.
+        message_id: Option<Box<str>>,
+        /// The event type, if the row has a readable one.
+        event_type: Option<Box<str>>,
+    },
     /// An operator's request was executed.
     Followed {
         /// Its `id` in `postrider.command`.

@@ -80,7 +80,10 @@ fn a_payload_that_cannot_be_wrapped_is_stored_without_a_content_type() {
             panic!("the payload is not JSON")
         };
         assert_eq!(refused.reason, Reason::BadValue);
-        assert_eq!((refused.draft.body.as_deref(), refused.draft.content_type), (Some(&b"plain"[..]), None));
+        assert_eq!(
+            (refused.message.body.as_deref(), refused.message.content_type),
+            (Some(&b"plain"[..]), None)
+        );
     }
 }
 

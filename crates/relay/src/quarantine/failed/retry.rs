@@ -1,47 +1,34 @@
 //! Loads released quarantine rows, one page at a time, so that they can be published again.
 //!
-//! An aggregate's rows are read only while none of them is loaded, which keeps them in order. Loaded rows have
-//! their own memory limit, so a retry makes progress even when the stream's buffer is full.
-//!
-//! If that memory is needed, the rows that the broker rejects are *deferred*: they leave memory, pages skip them, and
+//! If their memory is needed, the rows that the broker rejects are *deferred*: they leave memory, pages skip them, and
 //! they take turns as the probe of their route. One full queue therefore does not block other retries.
 
-use std::collections::{BTreeMap, BTreeSet, HashSet, VecDeque};
+use std::collections::{BTreeSet, HashSet, VecDeque};
 use std::time::Duration;
 
 use crate::context::Context;
-use crate::mapping::UnmappableRow;
-use crate::message::{AggregateHash, Reason, StoredMessage};
+use crate::message::AggregateHash;
 use crate::outbox::Request;
 use crate::pgoutput::Position;
 use crate::publish::{AckTarget, OutstandingEvent, RetriedRow, Scheduler};
 use crate::quarantine::INSPECT_EVERY;
-use crate::quarantine::row::{RowToRetry, Scope};
-use crate::quarantine::task::{Task, Unit};
-use crate::quarantine::turns::{Failures, Turns, unit_of};
+use crate::quarantine::loaded::{Heads, LoadedRows, READ_BYTES, READ_ROWS, unit_of};
+use crate::quarantine::row::{StoredRow, Unit};
+use crate::quarantine::task::Task;
+use crate::quarantine::turns::{Failures, Turns};
 
-/// A page ends at this many rows, or once its bodies reach this many bytes.
-const PAGE_ROWS: usize = 512;
-const PAGE_BYTES: usize = 1 << 20;
-
-const NO_BODY: &str =
-    "the message of an extra route was too large or unreadable and was not stored: replay the event";
-
-/// The rows being retried. A row counts as loaded until its new state has been written to the table.
+/// The rows being retried.
 #[derive(Debug, Default)]
 pub(crate) struct RetryBatch {
     /// The table may contain released rows that are not loaded.
     more: bool,
-    /// The number of loaded rows of each unit.
-    units: BTreeMap<Unit, usize>,
-    /// The units that wait in `turns`, each with its first row and the number of that row's delivered messages.
-    deferred: BTreeMap<Unit, (Position, u16)>,
-    /// The same for the units whose deferral has ended.
-    returning: BTreeMap<Unit, (Position, u16)>,
+    loaded: LoadedRows,
+    /// The units that wait in `turns`.
+    deferred: Heads,
+    /// The units whose deferral has ended.
+    returning: Heads,
     turns: Turns,
     next_inspection: Option<Duration>,
-    loaded: usize,
-    bytes: usize,
     /// Rows that were confirmed and are not yet marked `delivered`.
     delivered: Vec<RetriedRow>,
 }
@@ -54,7 +41,7 @@ impl RetryBatch {
 
     /// Whether a row of the unit is being sent, or its outcome has yet to be recorded.
     pub(crate) fn is_loaded(&self, unit: Unit) -> bool {
-        self.units.contains_key(&unit)
+        self.loaded.contains(unit)
     }
 
     /// The task that reads the next page, if there is room for one. It skips the rows that are being sent because they
@@ -72,28 +59,28 @@ impl RetryBatch {
         }
         let mut busy = Vec::new();
         let mut busy_rows: Vec<_> = due.collect();
-        for unit in self.units.keys().chain(self.deferred.keys()) {
-            match *unit {
+        for unit in self.loaded.units().chain(self.deferred.keys().copied()) {
+            match unit {
                 Unit::Aggregate(key) => busy.push(key),
                 Unit::Row(position) => busy_rows.push(position),
             }
         }
-        Some(Task::Page { busy, busy_rows, rows: PAGE_ROWS - self.loaded, bytes: PAGE_BYTES })
+        Some(Task::Page { busy, busy_rows, rows: READ_ROWS - self.loaded.rows(), bytes: READ_BYTES })
     }
 
     fn has_room(&self) -> bool {
-        self.loaded <= PAGE_ROWS / 2 && self.bytes <= PAGE_BYTES / 2
+        self.loaded.is_within(50)
     }
 
     /// Lets pages include the deferred units whose turn has come.
     fn end_deferrals(&mut self, now: Duration) {
         // A probe that is not loaded now has no released row left.
-        let gone: Vec<_> = self.turns.probes().filter(|unit| !self.units.contains_key(unit)).collect();
+        let gone: Vec<_> = self.turns.probes().filter(|unit| !self.loaded.contains(*unit)).collect();
         for unit in gone {
             self.turns.settle(unit);
         }
         self.returning.clear();
-        for unit in self.turns.take(now, PAGE_ROWS / 2) {
+        for unit in self.turns.take(now, READ_ROWS / 2) {
             self.returning.extend(self.deferred.remove_entry(&unit));
             self.more = true;
         }
@@ -105,7 +92,8 @@ impl RetryBatch {
         if self.next_inspection.is_some_and(|at| now < at) {
             return;
         }
-        let is_needed = (self.more && !self.has_room()) || (self.loaded > 0 && !self.deferred.is_empty());
+        let is_needed =
+            (self.more && !self.has_room()) || (self.loaded.rows() > 0 && !self.deferred.is_empty());
         self.next_inspection = is_needed.then(|| now + INSPECT_EVERY);
         if is_needed {
             let is_released = |head: &OutstandingEvent| matches!(head.target, AckTarget::QuarantineRow(_));
@@ -148,49 +136,24 @@ impl RetryBatch {
         self.turns.deadline().into_iter().chain(self.next_inspection)
     }
 
-    /// Turns a page into events, grouped into sequences that must each be published in order.
-    pub(crate) fn load(
-        &mut self,
-        rows: Vec<RowToRetry>,
-        more: bool,
-        message_bytes_max: usize,
-    ) -> Vec<VecDeque<OutstandingEvent>> {
+    /// Passes a page to the scheduler.
+    pub(crate) fn load(&mut self, cx: &Context, scheduler: &mut Scheduler, rows: Vec<StoredRow>, more: bool) {
         self.more = more;
-        let mut groups: Vec<(_, VecDeque<_>)> = Vec::new();
-        for row in rows {
-            let key = row.aggregate.filter(|_| row.scope == Scope::Key);
-            let unit = key.map_or(Unit::Row(row.position), Unit::Aggregate);
-            let mut event = to_event(row, AckTarget::QuarantineRow(key), message_bytes_max);
-            if let Some((_, messages)) =
-                self.returning.remove(&unit).filter(|(row, _)| *row == event.position)
-            {
-                event = event.skip_delivered(messages);
-                self.turns.on_loaded(unit, &mut event);
+        for (unit, mut events) in self.loaded.events_of(cx, rows, AckTarget::QuarantineRow, &self.returning) {
+            if self.returning.remove(&unit).is_some_and(|(head, _)| head == events[0].position) {
+                self.turns.on_loaded(unit, &mut events[0]);
             }
-            *self.units.entry(unit).or_default() += 1;
-            self.loaded += 1;
-            self.bytes += event.bytes;
-            match groups.iter_mut().find(|(other, _)| key.is_some() && *other == key) {
-                Some((_, events)) => events.push_back(event),
-                None => groups.push((key, [event].into())),
-            }
+            self.loaded.add(unit, &events);
+            scheduler.push_sequence(events);
         }
-        groups.into_iter().map(|(_, events)| events).collect()
     }
 
     /// Forgets rows that were marked in the table or whose retry was cancelled.
     pub(crate) fn unload(&mut self, rows: impl IntoIterator<Item = RetriedRow>) {
         for row in rows {
-            self.loaded -= 1;
-            self.bytes -= row.bytes;
-            let count = self.units.get_mut(&unit_of(&row)).expect("the unit of a loaded row is loaded");
-            *count -= 1;
-            if *count == 0 {
-                self.units.remove(&unit_of(&row));
-                // Ask for another page only now. While any row of the aggregate is loaded, the query would scan its
-                // remaining rows only to skip them.
-                self.more |= row.order_key.is_some();
-            }
+            // Ask for another page only after an aggregate's last row. Until then, the query would scan its remaining rows
+            // only to skip them.
+            self.more |= self.loaded.remove(&row).is_some() && row.order_key.is_some();
         }
     }
 
@@ -215,50 +178,7 @@ impl RetryBatch {
 
     pub(crate) fn memory_bytes(&self) -> usize {
         // A B-tree is about two thirds full, and each deferred unit also has a place in `turns`.
-        self.bytes + self.deferred.len() * (size_of::<(Unit, Position, u16)>() * 3 / 2 + size_of::<Unit>())
-    }
-}
-
-/// Rebuilds an event from its row. If the stored message is still invalid, the event starts out as failed.
-pub(crate) fn to_event(row: RowToRetry, target: AckTarget, message_bytes_max: usize) -> OutstandingEvent {
-    let RowToRetry { position, committed_us, draft: mut stored, fault, .. } = row;
-    let complete = |stored: StoredMessage| {
-        let message = stored.complete(position, message_bytes_max);
-        message.map_err(|(reason, detail)| UnmappableRow::new(reason, detail))
-    };
-    let more = std::mem::take(&mut stored.further).into_iter().rev().map(|stored| match stored.body {
-        None => Err(UnmappableRow::new(Reason::MessageTooLarge, NO_BODY.to_owned())),
-        Some(_) => complete(stored),
-    });
-    let first = match fault {
-        Some(detail) => Err(UnmappableRow::new(Reason::BadHeader, detail)),
-        None => complete(stored),
-    };
-    OutstandingEvent::new(position, first, more.collect(), target, committed_us)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::pgoutput::Lsn;
-
-    #[test]
-    fn the_next_page_is_read_once_an_aggregate_has_no_loaded_rows() {
-        let row = |lsn| RowToRetry {
-            position: Position { commit_lsn: Lsn(lsn), index: 0 },
-            scope: Scope::Key,
-            aggregate: Some(AggregateHash([7; 16])),
-            committed_us: 0,
-            draft: StoredMessage::default(),
-            fault: None,
-        };
-        let mut batch = RetryBatch::default();
-        batch.note_more();
-        assert!(batch.next_page(Duration::ZERO, std::iter::empty()).is_some());
-        let events = batch.load(vec![row(1), row(2)], false, usize::MAX).remove(0);
-        batch.unload(events[0].retried_row());
-        assert!(batch.next_page(Duration::ZERO, std::iter::empty()).is_none(), "one row is still loaded");
-        batch.unload(events[1].retried_row());
-        assert!(batch.next_page(Duration::ZERO, std::iter::empty()).is_some());
+        self.loaded.bytes()
+            + self.deferred.len() * (size_of::<(Unit, Position, u16)>() * 3 / 2 + size_of::<Unit>())
     }
 }

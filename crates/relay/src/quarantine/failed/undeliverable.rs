@@ -1,6 +1,4 @@
 //! Decides which events are quarantined: those that failed permanently, and the later events of their aggregates.
-//!
-//! An event stays outstanding, and holds the slot back, until its quarantine row is committed.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -9,8 +7,9 @@ use crate::context::{Context, Notice, OutcomeKind, QuarantineScope, Settings, Un
 use crate::message::{AggregateHash, AggregateKey, Reason};
 use crate::publish::{AckTarget, AggregateId, DeliveryFailure, OutstandingEvent, Scheduler};
 use crate::quarantine::Quarantine;
-use crate::quarantine::row::{FailedRetry, Scope};
-use crate::quarantine::task_queue::{EventToQuarantine, Item, cause_of};
+use crate::quarantine::row::{FailedRetry, RowCause, Scope};
+use crate::quarantine::store::EventToStore;
+use crate::quarantine::task_queue::Item;
 
 impl Quarantine {
     /// Checks an event that was just read from the stream. Takes it if it already has a row, is scheduled for
@@ -95,8 +94,8 @@ impl Quarantine {
         let head = queue.pop_front().expect("a failed aggregate has a head");
         let (position, attempts, cause) = (head.position, head.attempts, cause_of(&failure));
         let DeliveryFailure { reason, detail, .. } = failure;
-        let row = FailedRetry { position, reason, detail: detail.clone(), attempts };
-        let followers = self.waiting.on_failed(now, (row, cause, scope), rows);
+        let row = FailedRetry { position, reason, detail: detail.clone(), cause, attempts };
+        let followers = self.waiting.on_failed(now, (row, scope), rows);
         *cx.telemetry.counters.quarantined.entry(reason).or_default() += 1;
         head.record(cx, None, OutcomeKind::Quarantined(reason));
         head.complete(cx);
@@ -149,13 +148,13 @@ impl Quarantine {
     fn store(
         &mut self,
         aggregate: Option<&AggregateKey>,
-        event: OutstandingEvent,
+        mut event: OutstandingEvent,
         scope: Scope,
         failure: DeliveryFailure,
     ) {
-        let key = aggregate.filter(|_| scope == Scope::Key).map(AggregateHash::of);
-        let aggregate = aggregate.cloned();
-        self.tasks.push(Item::Row(Box::new(EventToQuarantine { event, aggregate, key, scope, failure })));
+        let cause = cause_of(&failure);
+        event.failure = Some(Box::new(failure));
+        self.tasks.push(Item::Row(Box::new(EventToStore::new(event, aggregate, scope, cause))));
     }
 
     /// Parks a row whose retry failed, together with the rows loaded behind it.
@@ -171,12 +170,8 @@ impl Quarantine {
         let (position, attempts, cause) = (head.position, head.attempts, cause_of(&failure));
         let DeliveryFailure { reason, detail, .. } = failure;
         head.record(cx, None, OutcomeKind::Quarantined(reason));
-        let row = FailedRetry { position, reason, detail: detail.clone(), attempts };
-        self.tasks.push(Item::PutBack(
-            row,
-            cause,
-            queue.iter().filter_map(OutstandingEvent::retried_row).collect(),
-        ));
+        let row = FailedRetry { position, reason, detail: detail.clone(), cause, attempts };
+        self.tasks.push(Item::PutBack(row, queue.iter().filter_map(OutstandingEvent::retried_row).collect()));
         cx.telemetry.notify(Notice::PutBack { position, reason, detail });
     }
 }
@@ -193,6 +188,14 @@ fn take_failed(
             let (aggregate, head) = scheduler.take_head(id);
             (aggregate, [head].into())
         }
+    }
+}
+
+fn cause_of(failure: &DeliveryFailure) -> RowCause {
+    match failure.reason {
+        Reason::Follower => RowCause::Follower,
+        _ if failure.is_route => RowCause::Route,
+        _ => RowCause::Message,
     }
 }
 

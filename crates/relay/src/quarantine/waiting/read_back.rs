@@ -1,28 +1,20 @@
 //! Reads waiting rows into the scheduler, and records what became of them.
-//!
-//! A unit is read only while none of its rows is loaded, which keeps them in order. A row counts as loaded until its
-//! new state is committed, or until it is evicted because the broker rejects its unit.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use super::WaitingRows;
-use super::store::EventToStore;
 use crate::ack::PendingAck;
 use crate::context::Context;
 use crate::message::AggregateHash;
 use crate::pgoutput::Position;
-use crate::publish::{AckTarget, DeliveryFailure, OutstandingEvent, RetriedRow, Scheduler};
-use crate::quarantine::failed::retry::to_event;
-use crate::quarantine::row::{FailedRetry, Scope};
-use crate::quarantine::task::{DueRow, RowCause, Task, Unit, WaitingRow};
-use crate::quarantine::turns::{Failures, Route, unit_of};
+use crate::publish::{AckTarget, OutstandingEvent, RetriedRow, Scheduler};
+use crate::quarantine::loaded::{READ_BYTES, READ_ROWS, unit_of};
+use crate::quarantine::row::{FailedRetry, Scope, StoredRow, Unit};
+use crate::quarantine::store::EventToStore;
+use crate::quarantine::task::{DueRow, Task};
+use crate::quarantine::turns::{Failures, Route};
 
-/// A read returns at most this many rows, or stops once their bodies take this many bytes. Another read starts only
-/// while no more than that is loaded. Loaded rows are older than live events and are therefore sent first, so larger
-/// values would delay live events.
-const READ_ROWS: usize = 512;
-const READ_BYTES: usize = 1 << 20;
 /// The most rows that one unit loads, so that a few slow aggregates leave room for the others.
 const UNIT_ROWS: usize = 128;
 /// Delivered rows are deleted after this time even if their unit still has others to send.
@@ -32,9 +24,8 @@ const DUE_WAIT_MAX: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Default)]
 pub(super) struct LoadedUnit {
-    rows: usize,
-    /// How many of the rows are still in the scheduler.
-    unsent: usize,
+    /// How many of the loaded rows have left the scheduler, so that only their outcome has yet to be recorded.
+    finished: usize,
     /// Set if rows were evicted: the route to wait for once the delivered rows are deleted.
     rejected_by: Option<(Route, Failures)>,
 }
@@ -44,7 +35,7 @@ pub(super) struct LoadedUnit {
 pub(super) struct Finished {
     delivered: Vec<RetriedRow>,
     /// Each failed row. Under [`Scope::Key`], it comes with the rows that were loaded behind it.
-    failed: Vec<(FailedRetry, RowCause, Scope, Vec<RetriedRow>)>,
+    failed: Vec<(FailedRetry, Scope, Vec<RetriedRow>)>,
     replay_acks: Vec<PendingAck>,
 }
 
@@ -56,7 +47,7 @@ impl Finished {
 
 impl WaitingRows {
     pub(super) fn next_read(&mut self, now: Duration) -> Option<Task> {
-        if self.loaded_rows > READ_ROWS || self.loaded_bytes > READ_BYTES {
+        if !self.loaded.is_within(100) {
             return None;
         }
         let with_cursor = |unit| match unit {
@@ -72,10 +63,7 @@ impl WaitingRows {
 
     /// Scheduled rows may use memory beyond that of [`Self::next_read`], so that a backlog does not make them late.
     pub(super) fn next_due_read(&mut self, now: Duration) -> Option<Task> {
-        if self.loaded_rows > 2 * READ_ROWS || self.loaded_bytes > 2 * READ_BYTES {
-            return None;
-        }
-        if self.next_due.is_none_or(|due| due > now) {
+        if !self.loaded.is_within(200) || self.next_due.is_none_or(|due| due > now) {
             return None;
         }
         self.next_due = None;
@@ -95,11 +83,12 @@ impl WaitingRows {
         scheduler: &mut Scheduler,
         now: Duration,
         (units, count): (&[(Unit, Position)], usize),
-        rows: Vec<WaitingRow>,
+        rows: Vec<StoredRow>,
     ) {
         let (read, unread) = units.split_at(count);
         unread.iter().rev().for_each(|(unit, _)| self.turns.push_front(*unit));
-        let found = self.load(cx, scheduler, now, rows);
+        let found: BTreeSet<_> = rows.iter().map(StoredRow::unit).collect();
+        self.load(cx, scheduler, now, rows);
         // A scheduled row is missing if it was cancelled. Spilled rows are missing if they were erased or deleted.
         for (unit, _) in read.iter().filter(|(unit, _)| !found.contains(unit)) {
             self.turns.settle(*unit);
@@ -119,7 +108,7 @@ impl WaitingRows {
         scheduler: &mut Scheduler,
         now: Duration,
         (last, wait): (Option<DueRow>, Option<Duration>),
-        rows: Vec<WaitingRow>,
+        rows: Vec<StoredRow>,
     ) {
         (self.last_due, self.first_due) = (self.last_due.max(last), None);
         if let Some(wait) = wait {
@@ -128,38 +117,11 @@ impl WaitingRows {
         self.load(cx, scheduler, now, rows);
     }
 
-    /// Passes the rows to the scheduler, and returns their units.
-    fn load(
-        &mut self,
-        cx: &mut Context,
-        scheduler: &mut Scheduler,
-        now: Duration,
-        rows: Vec<WaitingRow>,
-    ) -> BTreeSet<Unit> {
-        let mut units = BTreeMap::<Unit, VecDeque<OutstandingEvent>>::new();
-        for WaitingRow { row, failure, replay, is_redirected } in rows {
-            let key = row.aggregate.filter(|_| row.scope == Scope::Key);
-            let unit = key.map_or(Unit::Row(row.position), Unit::Aggregate);
-            let mut event = to_event(row, AckTarget::WaitingRow(key), cx.settings.mapping.message_bytes_max);
-            (event.replay, event.is_redirected) = (replay, is_redirected);
-            if let Some((reason, detail)) = failure {
-                event.failure = Some(Box::new(DeliveryFailure::of_message(reason, detail)));
-            }
-            if let Some(&(_, messages)) =
-                self.partly_delivered.get(&unit).filter(|(row, _)| *row == event.position)
-            {
-                event = event.skip_delivered(messages);
-            }
-            units.entry(unit).or_default().push_back(event);
+    /// Passes the rows to the scheduler.
+    fn load(&mut self, cx: &mut Context, scheduler: &mut Scheduler, now: Duration, rows: Vec<StoredRow>) {
+        for (unit, events) in self.loaded.events_of(cx, rows, AckTarget::WaitingRow, &self.partly_delivered) {
+            self.load_unit(cx, scheduler, now, unit, events);
         }
-        let found = units.keys().copied().collect();
-        for (unit, events) in units {
-            // A scheduled row is read twice if the database's clock has gone back.
-            if !self.loaded.contains_key(&unit) {
-                self.load_unit(cx, scheduler, now, unit, events);
-            }
-        }
-        found
     }
 
     fn load_unit(
@@ -188,9 +150,7 @@ impl WaitingRows {
             aggregate.rows = aggregate.rows.max(u32::try_from(rows).unwrap_or(u32::MAX));
         }
         self.partly_delivered.remove(&unit);
-        self.loaded.insert(unit, LoadedUnit { rows, unsent: rows, rejected_by: None });
-        self.loaded_rows += rows;
-        self.loaded_bytes += events.iter().map(|event| event.bytes).sum::<usize>();
+        self.loaded.add(unit, &events);
         scheduler.push_sequence(events);
     }
 
@@ -209,24 +169,24 @@ impl WaitingRows {
     pub(in crate::quarantine) fn on_failed(
         &mut self,
         now: Duration,
-        (failure, cause, scope): (FailedRetry, RowCause, Scope),
+        (failure, scope): (FailedRetry, Scope),
         rows: Vec<RetriedRow>,
     ) -> usize {
         let unit = unit_of(&rows[0]);
         let aggregate =
             rows[0].order_key.filter(|_| scope == Scope::Key).and_then(|key| self.spilled.get(&key));
-        let delivered = self.loaded.get(&unit).map_or(0, |loaded| loaded.rows - loaded.unsent);
+        let delivered = self.loaded.unit_mut(unit).1.finished;
         let followers = aggregate.map_or(0, |one| (one.rows as usize).saturating_sub(delivered + 1));
         self.leave_scheduler(now, unit, rows.len());
-        self.finished.failed.push((failure, cause, scope, rows));
+        self.finished.failed.push((failure, scope, rows));
         followers
     }
 
     fn leave_scheduler(&mut self, now: Duration, unit: Unit, rows: usize) {
         self.turns.settle(unit);
-        let loaded = self.loaded.get_mut(&unit).expect("the unit of a row in the scheduler is loaded");
-        loaded.unsent -= rows;
-        let at = if loaded.unsent == 0 { now } else { now + FINISH_DELAY };
+        let (loaded, LoadedUnit { finished, .. }) = self.loaded.unit_mut(unit);
+        *finished += rows;
+        let at = if finished == loaded { now } else { now + FINISH_DELAY };
         self.finish_at = Some(self.finish_at.map_or(at, |earlier| earlier.min(at)));
     }
 
@@ -246,9 +206,7 @@ impl WaitingRows {
             self.partly_delivered.insert(unit_of(&rows[0]), (head.position, head.messages_delivered));
         }
         let route = head.message().and_then(|message| self.turns.route_of(message));
-        let loaded = self.loaded.get_mut(&unit_of(&rows[0])).expect("the unit of an evicted row is loaded");
-        loaded.unsent -= rows.len();
-        loaded.rejected_by = Some((route, Failures::of(head)));
+        self.loaded.unit_mut(unit_of(&rows[0])).1.rejected_by = Some((route, Failures::of(head)));
         for row in rows {
             self.unload(cx, now, row);
         }
@@ -270,7 +228,7 @@ impl WaitingRows {
         let (replays, replay_acks) = cx.replays.take_progress();
         let finished = Finished { replay_acks, ..std::mem::take(&mut self.finished) };
         let delivered = finished.delivered.iter().map(|row| row.position).collect();
-        let failed = finished.failed.iter().map(|(row, cause, scope, _)| (row.clone(), *cause, *scope));
+        let failed = finished.failed.iter().map(|(row, scope, _)| (row.clone(), *scope));
         let task = Task::Finish { delivered, failed: failed.collect(), replays };
         self.finishing = Some(finished);
         Some(task)
@@ -286,7 +244,7 @@ impl WaitingRows {
         let finished = self.finishing.take().expect("the task was running");
         finished.replay_acks.into_iter().for_each(|ack| cx.acks.complete(ack));
         let (mut parked, mut rows) = (BTreeMap::new(), finished.delivered);
-        for (failure, _, scope, loaded) in finished.failed {
+        for (failure, scope, loaded) in finished.failed {
             if let Some(key) = loaded[0].order_key.filter(|_| scope == Scope::Key) {
                 self.spilled.remove(&key);
                 parked.insert(key, failure.position);
@@ -298,6 +256,7 @@ impl WaitingRows {
             if let Some(aggregate) = row.order_key.and_then(|key| self.spilled.get_mut(&key)) {
                 aggregate.rows = aggregate.rows.saturating_sub(1);
             }
+            self.loaded.unit_mut(unit_of(&row)).1.finished -= 1;
             self.unload(cx, now, row);
         }
         (parked, followers)
@@ -305,15 +264,9 @@ impl WaitingRows {
 
     /// Forgets a loaded row. After the last one of its unit, the unit gets another turn if it has more rows.
     fn unload(&mut self, cx: &mut Context, now: Duration, row: RetriedRow) {
-        self.loaded_rows -= 1;
-        self.loaded_bytes -= row.bytes;
         let unit = unit_of(&row);
-        let loaded = self.loaded.get_mut(&unit).expect("the unit of a loaded row is loaded");
-        loaded.rows -= 1;
-        if loaded.rows > 0 {
-            return;
-        }
-        if let Some((route, seen)) = self.loaded.remove(&unit).and_then(|loaded| loaded.rejected_by) {
+        let Some(LoadedUnit { rejected_by, .. }) = self.loaded.remove(&row) else { return };
+        if let Some((route, seen)) = rejected_by {
             self.turns.reject(unit, route, seen, |failures| now + cx.backoff(failures));
         } else if let Unit::Aggregate(key) = unit {
             if self.spilled.get(&key).is_some_and(|aggregate| aggregate.rows > 0) {

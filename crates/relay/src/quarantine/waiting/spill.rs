@@ -62,7 +62,7 @@ impl WaitingRows {
         if !may_spill {
             self.pressure.rate_since = None;
         }
-        let is_needed = may_spill || self.loaded_rows > 0 || !self.unstored.is_empty();
+        let is_needed = may_spill || self.loaded.rows() > 0 || !self.unstored.is_empty();
         self.pressure.next_inspection = is_needed.then(|| now + INSPECT_EVERY);
         if !is_needed {
             return;
@@ -70,7 +70,7 @@ impl WaitingRows {
         self.return_unstored(scheduler);
         let is_loaded = |head: &OutstandingEvent| matches!(head.target, AckTarget::WaitingRow(_));
         let mut ids = BTreeSet::new();
-        if self.loaded_rows > 0 {
+        if self.loaded.rows() > 0 {
             ids.extend(scheduler.rejected().filter(|(_, head)| is_loaded(head)).map(|(id, _)| id));
         }
         if may_spill {
@@ -85,7 +85,6 @@ impl WaitingRows {
     fn wants_to_spill(&self, cx: &Context) -> bool {
         cx.is_nearly_full()
             && (self.room() > 0 || cx.replays.is_active())
-            && !self.survey.has_old_schema
             && cx.settings.scope != QuarantineScope::Halt
     }
 

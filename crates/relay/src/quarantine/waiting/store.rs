@@ -1,4 +1,4 @@
-//! Writes spilled and scheduled events to the table. An event holds the slot back until its row is committed.
+//! Writes spilled and scheduled events to the table.
 
 use std::collections::VecDeque;
 use std::collections::btree_map::Entry;
@@ -6,27 +6,13 @@ use std::time::Duration;
 
 use super::{SpilledAggregate, WaitingRows};
 use crate::context::Context;
-use crate::message::{AggregateHash, AggregateKey, Reason};
+use crate::message::{AggregateHash, AggregateKey};
 use crate::outbox::Erasures;
 use crate::publish::OutstandingEvent;
-use crate::quarantine::row::{NewRow, Scope};
-use crate::quarantine::task::{DueRow, RowCause, RowToStore, Task, Unit};
+use crate::quarantine::row::{RowCause, Scope, Unit};
+use crate::quarantine::store::{EventToStore, STORE_BYTES, STORE_ROWS, take_batch};
+use crate::quarantine::task::{DueRow, Task};
 use crate::quarantine::turns::{Failures, Route};
-
-/// The maximum number of rows and bytes per task. Each task waits for the disk once.
-const STORE_ROWS: usize = 1000;
-const STORE_BYTES: usize = 4 << 20;
-
-/// An event on its way to the table.
-#[derive(Debug)]
-pub(in crate::quarantine) struct EventToStore {
-    pub(in crate::quarantine) event: OutstandingEvent,
-    pub(in crate::quarantine) aggregate: Option<AggregateKey>,
-    /// The aggregate within which a spilled event is ordered. `None` for a scheduled event.
-    pub(super) key: Option<AggregateHash>,
-    cause: RowCause,
-    pub(super) due_us: Option<i64>,
-}
 
 /// The events of one aggregate that are on their way to the table.
 #[derive(Debug, Default)]
@@ -44,9 +30,7 @@ impl WaitingRows {
         event: OutstandingEvent,
         due_us: i64,
     ) {
-        let (aggregate, due_us) = (aggregate.cloned(), Some(due_us));
-        let row = EventToStore { event, aggregate, key: None, cause: RowCause::DueTime, due_us };
-        self.unstored_exempt.push_back(row);
+        self.unstored_exempt.push_back(EventToStore::scheduled(event, aggregate, due_us));
     }
 
     /// Takes a new event if its aggregate is spilled. Otherwise returns it.
@@ -91,13 +75,7 @@ impl WaitingRows {
         unstored.is_limited |= event.replay.is_none() && !event.is_redirected;
         let queue = if unstored.is_limited { &mut self.unstored } else { &mut self.unstored_exempt };
         let cause = if event.is_redirected { RowCause::Replay } else { cause };
-        queue.push_back(EventToStore {
-            event,
-            aggregate: Some(aggregate.clone()),
-            key: Some(key),
-            cause,
-            due_us: None,
-        });
+        queue.push_back(EventToStore::new(event, Some(aggregate), Scope::Key, cause));
     }
 
     /// Marks the unstored events that `erasure` selects.
@@ -126,20 +104,20 @@ impl WaitingRows {
     pub(super) fn next_store(&mut self) -> Option<Task> {
         // A row is larger than its event in memory, so the limit is approached in halves.
         let room = usize::try_from(self.room().div_ceil(2)).unwrap_or(usize::MAX);
-        let mut events = Vec::new();
         // While both queues have events, each gets half of the batch.
         let share = if self.unstored.is_empty() || room == 0 { STORE_ROWS } else { STORE_ROWS / 2 };
-        take_batch(&mut self.unstored_exempt, &mut events, share, STORE_BYTES);
+        let mut events = take_batch(share, STORE_BYTES, || self.unstored_exempt.pop_front());
         let is_limited = |key| self.unstored_by_key.get(&key).is_some_and(|unstored| unstored.is_limited);
         let would_overtake = self.unstored_exempt.iter().any(|row| row.key.is_some_and(is_limited));
         if !would_overtake {
-            take_batch(&mut self.unstored, &mut events, STORE_ROWS, STORE_BYTES.min(room));
+            let rows = STORE_ROWS - events.len();
+            events.extend(take_batch(rows, STORE_BYTES.min(room), || self.unstored.pop_front()));
         }
         if events.is_empty() {
             return None;
         }
         self.storing = events;
-        Some(Task::Store(self.storing.iter_mut().map(row_to_store).collect()))
+        Some(Task::Store(self.storing.iter_mut().map(|event| event.take_row(false)).collect()))
     }
 
     /// Completes the events of a committed [`Task::Store`]. `now_us` is the database's time.
@@ -195,43 +173,5 @@ impl WaitingRows {
         }
         let wait = u64::try_from(row.due_us.saturating_sub(now_us)).unwrap_or(0);
         self.wake_for_due_rows(now, Duration::from_micros(wait));
-    }
-}
-
-/// Moves events from `queue` to `batch` until the batch has `rows` events or the moved ones take `bytes`.
-fn take_batch(queue: &mut VecDeque<EventToStore>, batch: &mut Vec<EventToStore>, rows: usize, bytes: usize) {
-    let mut taken = 0;
-    while batch.len() < rows
-        && taken < bytes
-        && let Some(row) = queue.pop_front()
-    {
-        taken += row.event.bytes;
-        batch.push(row);
-    }
-}
-
-fn row_to_store(EventToStore { event, aggregate, key, cause, due_us }: &mut EventToStore) -> RowToStore {
-    let (scope, waiting) =
-        if key.is_some() { (Scope::Key, Reason::Follower) } else { (Scope::Event, Reason::Scheduled) };
-    let failure = event.failure.as_deref().map(|failure| (failure.reason, failure.detail.clone()));
-    let (reason, detail) = failure.unwrap_or((waiting, String::new()));
-    let row = NewRow {
-        position: event.position,
-        scope,
-        released: false,
-        reason,
-        detail,
-        attempts: 0,
-        aggregate: aggregate.clone(),
-        committed_us: event.committed_us,
-        draft: event.take_stored(),
-    };
-    RowToStore {
-        row,
-        cause: Some(*cause),
-        due_us: *due_us,
-        replay: event.replay,
-        is_erased: event.is_erased,
-        row_key: event.stored_row_key(),
     }
 }

@@ -10,7 +10,8 @@ use crate::context::Context;
 use crate::outbox::{Decision, OperatorAction, Request, StoredRequest};
 use crate::pgoutput::Position;
 use crate::publish::Scheduler;
-use crate::quarantine::task::{Survey, SurveyResult, Task, Unit};
+use crate::quarantine::row::Unit;
+use crate::quarantine::task::{Survey, SurveyResult, Task};
 
 const SURVEY_EVERY: Duration = Duration::from_secs(1);
 
@@ -31,7 +32,6 @@ pub(super) struct SurveyTimer {
     last_cancellation: i64,
     pub(super) oldest_us: Option<i64>,
     pub(super) lateness: Duration,
-    pub(super) has_old_schema: bool,
     /// The next survey should not wait for its interval.
     is_urgent: bool,
     /// An operator could decide about a quarantined row.
@@ -131,7 +131,7 @@ impl WaitingRows {
         self.first_due.take_if(|due| *due <= now);
         let timer = &mut self.survey;
         timer.due = Some(now + SURVEY_EVERY);
-        (timer.has_old_schema, timer.lateness) = (result.has_old_schema, result.lateness);
+        timer.lateness = result.lateness;
         (timer.oldest_from, timer.oldest_us) = result.oldest.unzip();
         timer.last_cancellation = result.last_cancellation.unwrap_or(timer.last_cancellation);
         let (mut early, mut decisions, mut cancelled) = (Vec::new(), Vec::new(), Vec::new());

@@ -47,13 +47,13 @@ fn bottleneck(env: &TestEnv) -> Option<(&str, Option<Reason>, usize)> {
 }
 
 #[test]
-fn a_busy_aggregate_stands_out_with_a_hundred_events_or_half_of_the_buffer() {
+fn a_busy_aggregate_stands_out_if_its_queue_is_long_for_the_size_of_the_buffer() {
     for (limit, events, stands_out) in [
-        (1600, 100, true),
-        (1600, 99, false),
-        (1700, 100, false),
-        (10, 5, true),
-        (10, 4, false),
+        (1600, 400, true),
+        (400, 40, false),
+        (16_000, 200, false),
+        (10, 8, true),
+        (10, 2, false),
         (2, 1, false),
     ] {
         let mut env =
@@ -111,10 +111,10 @@ fn a_failing_route_is_named_with_its_reason_and_the_events_of_all_its_aggregates
 }
 
 #[test]
-fn failing_events_are_named_from_a_sixteenth_of_the_buffer_unless_a_busy_aggregate_has_more() {
+fn failing_events_are_named_if_they_are_many_unless_a_busy_aggregate_has_more() {
     let failing = |events| Some(("order.placed1", Some(Reason::Nacked), events));
     for (rejected, busy, expected) in
-        [(3, 0, None), (4, 0, failing(4)), (31, 32, Some(("6", None, 32))), (32, 31, failing(32))]
+        [(1, 0, None), (16, 0, failing(16)), (20, 40, Some(("6", None, 40))), (50, 40, failing(50))]
     {
         let mut env = TestEnv::new(|settings| settings.in_flight_events = 64);
         (1..=rejected).for_each(|seq| env.commit(1, seq));

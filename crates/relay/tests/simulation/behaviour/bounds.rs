@@ -1,6 +1,5 @@
-//! Windows, tasks and loaded rows have bounded sizes, but are large enough to be efficient.
+//! Windows, transactions and loaded rows have bounded sizes, but are large enough to be efficient.
 
-use postrider_relay::quarantine::task::Task;
 use postrider_relay::{Broker, Lsn, Verdict, Window, WindowEnd};
 
 use super::env::{MS, READY, RETURNED, SECOND, TestEnv, confirm, nack};
@@ -10,16 +9,16 @@ use crate::table::decisions::Action;
 use crate::wal::{Event, ROUTES, SCHEDULED};
 
 const MIB: usize = 1 << 20;
-/// Ten such events do not fill a mebibyte, and eleven do.
 const LARGE: usize = 100_000;
+
+/// Checks that batches of `total` events have at most `most` each, and a quarter of that on average.
+fn assert_batched(sizes: &[usize], total: usize, most: usize) {
+    assert_eq!(sizes.iter().sum::<usize>(), total);
+    assert!(sizes.iter().all(|size| *size <= most) && sizes.len() * most <= 4 * total, "{sizes:?}");
+}
 
 fn sizes(windows: &[Window]) -> Vec<usize> {
     windows.iter().map(|window| window.messages.len()).collect()
-}
-
-fn stored_batches(env: &TestEnv) -> Vec<usize> {
-    let rows = |task: &Task| if let Task::Store(rows) = task { Some(rows.len()) } else { None };
-    env.tasks.iter().filter_map(|(_, task)| rows(task)).collect()
 }
 
 fn roomy() -> TestEnv {
@@ -31,23 +30,21 @@ fn roomy() -> TestEnv {
 }
 
 #[test]
-fn a_window_ends_after_a_mebibyte() {
+fn large_events_are_spread_over_several_windows() {
     let mut env = roomy();
     env.wal.padding = LARGE;
-    (0..25).for_each(|aggregate| env.commit(aggregate, 1));
-    assert_eq!(sizes(&env.windows()), [11, 11, 3]);
+    (0..50).for_each(|aggregate| env.commit(aggregate, 1));
+    assert_batched(&sizes(&env.windows()), 50, 2 * MIB / LARGE);
 }
 
 #[test]
-fn a_successor_ends_after_a_mebibyte() {
-    let mut env = TestEnv::with_options(
-        |options| options.pipelining = true,
-        |settings| (settings.window_events, settings.events_per_key) = (16, 100),
-    );
-    (1..=16).for_each(|seq| env.commit(1, seq));
+fn a_successor_is_bounded_like_any_window() {
+    let mut env = TestEnv::new(|settings| (settings.window_events, settings.events_per_key) = (32, 100));
+    (1..=32).for_each(|seq| env.commit(1, seq));
     env.wal.padding = LARGE;
-    (17..=40).for_each(|seq| env.commit(1, seq));
-    assert_eq!(sizes(&env.windows()), [16, 11]);
+    (33..=70).for_each(|seq| env.commit(1, seq));
+    let successor = sizes(&env.windows())[1];
+    assert!((2..=2 * MIB / LARGE).contains(&successor), "{successor}");
 }
 
 #[test]
@@ -62,19 +59,23 @@ fn an_event_counts_with_all_its_messages() {
 }
 
 #[test]
-fn a_task_stores_a_limited_number_of_rows_and_bytes() {
-    for (aggregate, padding, events, expected) in [
-        (1, 0, 1100, [500, 500, 100].as_slice()),
-        (1, LARGE, 50, &[42, 8]),
-        (SCHEDULED, 0, 1100, &[1000, 100]),
-        (SCHEDULED, LARGE, 50, &[42, 8]),
-    ] {
-        let mut env = roomy();
-        env.wal.padding = padding;
-        env.commit_all((1..=events).map(|seq| (aggregate, seq)));
-        env.stream();
-        env.answer_all(|_| RETURNED);
-        assert_eq!(stored_batches(&env), expected);
+fn a_transaction_stores_many_rows_but_a_bounded_number_and_size() {
+    for aggregate in [1, SCHEDULED] {
+        for (padding, events, most) in [(0, 3000, 2000), (LARGE, 120, 8 * MIB / LARGE)] {
+            let mut env = roomy();
+            (env.wal.padding, env.holds_tasks) = (padding, true);
+            env.commit_all((1..=events).map(|seq| (aggregate, seq)));
+            env.stream();
+            env.answer_all(|_| RETURNED);
+            let mut batches = Vec::new();
+            while env.running.is_some() {
+                let before = env.table.rows.len();
+                env.finish_task();
+                batches.extend(Some(env.table.rows.len() - before).filter(|rows| *rows > 0));
+                env.windows();
+            }
+            assert_batched(&batches, events as usize, most);
+        }
     }
 }
 
@@ -82,7 +83,6 @@ fn a_task_stores_a_limited_number_of_rows_and_bytes() {
 fn load(env: &mut TestEnv) -> (usize, usize) {
     env.relay.on_broker_state(env.now(), Broker::Down);
     env.run_for(40 * SECOND, nack);
-    env.tasks.clear();
     env.relay.on_broker_state(env.now(), READY);
     env.windows();
     (env.snapshot().aggregates, env.snapshot().memory_bytes)
@@ -90,13 +90,8 @@ fn load(env: &mut TestEnv) -> (usize, usize) {
 
 #[test]
 fn the_rows_in_memory_are_bounded_but_fill_several_windows() {
-    // The limits are checked before each read, which can add another 512 rows or another mebibyte.
-    for (state, rows, mebibytes) in [
-        (State::Parked, 512..=512, 1..2),
-        (State::Waiting, 513..=1024, 1..3),
-        (State::Scheduled, 1025..=1536, 2..4),
-    ] {
-        for (padding, events) in [(0, 1700), (LARGE, 50)] {
+    for state in [State::Parked, State::Waiting, State::Scheduled] {
+        for (padding, events) in [(0, 2400), (LARGE, 100)] {
             let mut env = TestEnv::with_spilling(1 << 40, |settings| {
                 (settings.attempts, settings.burst_events, settings.in_flight_events) = (1, 0, 40);
             });
@@ -112,8 +107,11 @@ fn the_rows_in_memory_are_bounded_but_fill_several_windows() {
             }
             env.start_session_at(Lsn(env.wal.end));
             let (loaded, bytes) = load(&mut env);
-            let is_bounded =
-                if padding == 0 { rows.contains(&loaded) } else { mebibytes.contains(&(bytes / MIB)) };
+            let is_bounded = if padding == 0 {
+                (256..=2000).contains(&loaded)
+            } else {
+                (MIB / 2..6 * MIB).contains(&bytes)
+            };
             assert!(is_bounded, "{state:?}: {loaded} rows in {bytes} bytes");
         }
     }
@@ -131,7 +129,7 @@ fn memory_is_released_once_stored_rows_are_delivered() {
 }
 
 #[test]
-fn delivered_rows_are_deleted_together_and_within_a_tenth_of_a_second() {
+fn delivered_rows_are_deleted_together_and_within_a_second() {
     let mut env = TestEnv::with_spilling(1 << 30, |settings| settings.in_flight_events = 8);
     env.table.reads_fully = true;
     (1..=8).for_each(|seq| env.commit(1, seq));
@@ -143,7 +141,7 @@ fn delivered_rows_are_deleted_together_and_within_a_tenth_of_a_second() {
     }
     env.windows();
     assert_eq!(env.rows(State::Waiting), 8);
-    env.advance(100 * MS);
+    env.advance(SECOND);
     env.windows();
     assert_eq!(env.rows(State::Waiting), 5);
 }

@@ -1,8 +1,7 @@
 //! A command's result is final once the relay has reported it, and a decision stops only the events that it names.
 
 use postrider_relay::quarantine::AggregateHash;
-use postrider_relay::quarantine::task::{Refresh, Task};
-use postrider_relay::{AggregateKey, Lsn, Verdict, WindowEnd};
+use postrider_relay::{AggregateKey, Lsn, Notice, Verdict, WindowEnd};
 
 use super::env::{MS, RETURNED, SECOND, TestEnv, confirm, events, nack};
 use super::stored::{Stored, in_flight};
@@ -116,18 +115,13 @@ fn an_erasure_is_settled_only_together_with_the_number_of_its_events_that_were_c
     let window = env.windows().remove(0);
     (1..=3).for_each(|aggregate| erase(&mut env, aggregate));
     env.run_for(SECOND, confirm);
-    env.tasks.clear();
     env.answer(
         &window,
         |event| if event.aggregate == 3 { Verdict::Nacked } else { Verdict::Confirmed },
         WindowEnd::Complete,
     );
     assert_eq!(env.run_for(SECOND, confirm), []);
-    let refreshes = env.tasks.iter().filter_map(|(_, task)| match &**task {
-        Task::Refresh(Refresh { delivered, unsettled, .. }) => Some((*delivered, unsettled.clone())),
-        _ => None,
-    });
-    assert_eq!(refreshes.collect::<Vec<_>>(), [(1, vec![2]), (1, vec![]), (0, vec![])]);
+    assert_eq!(env.table.database.decisions.reported, [(1, 1), (2, 1), (3, 0)].into());
 }
 
 #[test]
@@ -151,7 +145,7 @@ fn an_erased_event_is_not_stored_even_if_the_relay_has_not_seen_the_erasure() {
 }
 
 #[test]
-fn a_task_is_told_that_an_event_was_erased_while_it_waited() {
+fn an_event_that_is_erased_on_its_way_into_the_table_is_logged_and_not_stored() {
     let mut env = TestEnv::new(|_| {});
     env.holds_tasks = true;
     env.commit_unmappable(1, 1);
@@ -160,8 +154,9 @@ fn a_task_is_told_that_an_event_was_erased_while_it_waited() {
     erase(&mut env, 2);
     env.stream();
     env.finish_tasks_while(|_| true);
-    let is_told = |task: &Task| matches!(task, Task::Store(rows) if rows[0].is_erased);
-    assert!(env.tasks.iter().any(|(_, task)| is_told(task)));
+    assert!(env.table.rows.values().map(|row| row.event.aggregate).eq([1]));
+    let is_logged = |notice: &Notice| matches!(notice, Notice::Erased { message_id, .. } if message_id.as_deref() == Some("2:1"));
+    assert!(env.notices.iter().any(is_logged), "{:?}", env.notices);
 }
 
 #[test]
@@ -197,7 +192,7 @@ fn an_erasure_by_time_spares_a_scheduled_event_that_was_inserted_before_it_but_c
 
 #[test]
 fn an_erasure_covers_the_redirected_replay_of_its_aggregate() {
-    let mut env = TestEnv::with_options(|options| options.ignore_replay_ids = true, |_| {});
+    let mut env = TestEnv::new(|_| {});
     env.wal.commit_with(Vec::new(), Some(Command::replay_to_queue(1)));
     erase(&mut env, 1);
     env.start_session_at(Lsn(0));
@@ -226,23 +221,31 @@ fn a_scheduled_event_is_not_sent_early_after_the_clock_has_gone_back() {
 
 #[test]
 fn a_row_that_was_read_just_before_it_was_discarded_is_not_sent() {
-    let mut env = TestEnv::new(|settings| settings.attempts = 1);
-    env.commit(1, 1);
-    env.answer_all(|_| RETURNED);
-    env.decide_all(Action::Retry);
-    env.stream();
-    env.holds_tasks = true;
-    env.finish_tasks_while(|env| {
-        !env.running.as_ref().is_some_and(|(_, task)| matches!(**task, Task::Page { .. }))
-    });
-    let (id, page) = env.running.take().unwrap();
-    let result = env.table.perform_task(&page, [Lsn(0); 2]);
-    env.decide_all(Action::Discard);
-    env.stream();
-    env.windows();
-    env.relay.on_task_result(env.now(), id, Some(result));
-    env.holds_tasks = false;
-    assert_eq!(env.run_for(SECOND, confirm), []);
+    // The discard follows the commit of each transaction in turn, until the row is published before it.
+    for earlier in 0.. {
+        let mut env = TestEnv::new(|settings| settings.attempts = 1);
+        env.commit(1, 1);
+        env.answer_all(|_| RETURNED);
+        env.decide_all(Action::Retry);
+        env.stream();
+        env.holds_tasks = true;
+        let mut published = env.windows();
+        for _ in 0..earlier {
+            env.finish_task();
+            published.extend(env.windows());
+        }
+        if !published.is_empty() {
+            return;
+        }
+        let (id, task) = env.running.take().unwrap();
+        let result = env.table.perform_task(&task, [Lsn(0); 2]);
+        env.decide_all(Action::Discard);
+        env.stream();
+        assert!(env.windows().is_empty());
+        env.relay.on_task_result(env.now(), id, Some(result));
+        env.holds_tasks = false;
+        assert_eq!(env.run_for(SECOND, confirm), [], "after {earlier} transactions");
+    }
 }
 
 #[test]

@@ -1,14 +1,13 @@
 //! A relay with a simulated WAL and quarantine table. The test plays the broker.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use postrider_relay::quarantine::AggregateHash;
 use postrider_relay::quarantine::task::{Task, TaskId};
 use postrider_relay::{
-    Broker, BrokerLimits, CheckOutcome, Frame, Lsn, Notice, Now, Options, Output, Position, PublishResult,
-    Relay, Settings, Snapshot, Verdict, Window, WindowEnd, WindowId,
+    Broker, BrokerLimits, CheckOutcome, Frame, Lsn, Notice, Now, Output, Position, PublishResult, Relay,
+    Settings, Snapshot, Verdict, Window, WindowEnd,
 };
 
 use crate::ENDLESS;
@@ -26,46 +25,41 @@ pub(super) struct TestEnv {
     pub(super) reported: Option<Lsn>,
     pub(super) disconnected: bool,
     pub(super) table: Table,
-    pub(super) predecessors: BTreeMap<WindowId, WindowId>,
     /// The position to which a server crash would reset the slot.
     pub(super) persisted: Lsn,
     /// The relay's wall clock.
     pub(super) unix_us: i64,
-    /// The tasks that the relay has started, and when.
-    pub(super) tasks: Vec<(Duration, Arc<Task>)>,
-    /// How long each task takes.
-    pub(super) task_time: Duration,
+    /// The number of transactions that the relay has started on the quarantine table.
+    pub(super) transactions: usize,
+    /// How long a transaction takes if it reads the whole table.
+    pub(super) scan_time: Duration,
+    /// The time that those transactions have taken.
+    pub(super) time_scanning: Duration,
     /// Leave each task running until [`Self::finish_task`] is called.
     pub(super) holds_tasks: bool,
     pub(super) running: Option<(TaskId, Arc<Task>)>,
 }
 
 impl TestEnv {
-    pub(super) fn new(change: impl FnOnce(&mut Settings)) -> Self {
-        Self::with_options(|_| {}, change)
-    }
-
     pub(super) fn with_spilling(spill_bytes: u64, change: impl FnOnce(&mut Settings)) -> Self {
-        Self::with_options(|options| options.spill_bytes = spill_bytes, change)
+        Self::new(|settings| {
+            settings.spill_bytes = spill_bytes;
+            change(settings);
+        })
     }
 
-    pub(super) fn with_options(
-        enable: impl FnOnce(&mut Options),
-        change: impl FnOnce(&mut Settings),
-    ) -> Self {
-        let mut options = Options::default();
-        enable(&mut options);
+    pub(super) fn new(change: impl FnOnce(&mut Settings)) -> Self {
         let mut settings = Settings { lanes: 8, window_events: 128, ..settings(1) };
         settings.in_flight_events = 16_384;
         change(&mut settings);
         let wal = Wal::new();
         let walsender = Walsender::start(&wal);
         let (notices, reported, disconnected) = (Vec::new(), None, false);
-        let mut relay = Relay::with_options(settings, &options);
+        let mut relay = Relay::new(settings);
         let now = Duration::from_secs(1);
         relay.on_session_start(Now { mono: now, unix_us: 0 });
         relay.on_broker_state(Now { mono: now, unix_us: 0 }, READY);
-        let (table, predecessors, persisted) = (Table::default(), BTreeMap::new(), Lsn(0));
+        let (table, persisted) = (Table::default(), Lsn(0));
         let mut env = Self {
             relay,
             now,
@@ -75,11 +69,11 @@ impl TestEnv {
             reported,
             disconnected,
             table,
-            predecessors,
             persisted,
             unix_us: 0,
-            tasks: Vec::new(),
-            task_time: Duration::ZERO,
+            transactions: 0,
+            scan_time: Duration::ZERO,
+            time_scanning: Duration::ZERO,
             holds_tasks: false,
             running: None,
         };
@@ -182,16 +176,13 @@ impl TestEnv {
             let Some(output) = self.relay.next_output(self.now()) else { break };
             match output {
                 Output::Task(id, task) => {
-                    self.tasks.push((self.now, Arc::clone(&task)));
+                    self.transactions += 1;
                     self.running = Some((id, task));
                     if !self.holds_tasks {
                         self.finish_task();
                     }
                 }
-                Output::Publish { window, predecessor } => {
-                    self.predecessors.extend(predecessor.map(|predecessor| (window.id, predecessor)));
-                    windows.push(window);
-                }
+                Output::Publish(window) => windows.push(window),
                 Output::Check(id) => self.relay.on_slot_check(self.now(), id, CheckOutcome::Sound),
                 Output::Report(watermark) => self.reported = Some(watermark.lsn()),
                 Output::Notice(notice) => self.notices.push(notice),
@@ -206,7 +197,10 @@ impl TestEnv {
     pub(super) fn finish_task(&mut self) {
         let Some((id, task)) = self.running.take() else { return };
         let result = self.table.perform_task(&task, [Lsn(0), self.persisted]);
-        self.now += self.task_time;
+        if matches!(*task, Task::Recount { .. } | Task::AutoRetry) {
+            self.now += self.scan_time;
+            self.time_scanning += self.scan_time;
+        }
         self.relay.on_task_result(self.now(), id, Some(result));
     }
 

@@ -57,10 +57,10 @@ fn a_failed_message_is_quarantined_with_the_remaining_ones() {
     env.advance(Duration::from_secs(60));
     assert!(env.windows().is_empty(), "the other message waits as well");
     let (position, row) = env.table.rows.iter().next().expect("a row");
-    let exchanges = |draft: &StoredMessage| draft.exchange.as_deref().map(str::to_owned);
-    let draft = &row.draft;
-    assert_eq!(exchanges(draft).as_deref(), Some("postrider"));
-    assert_eq!(draft.further.iter().filter_map(exchanges).collect::<Vec<_>>(), [COPIES]);
+    let exchanges = |message: &StoredMessage| message.exchange.as_deref().map(str::to_owned);
+    let message = &row.message;
+    assert_eq!(exchanges(message).as_deref(), Some("postrider"));
+    assert_eq!(message.further.iter().filter_map(exchanges).collect::<Vec<_>>(), [COPIES]);
     let position = *position;
     env.request("retry", &[position]);
     for exchange in ["postrider", COPIES] {
@@ -76,7 +76,7 @@ fn a_failed_message_is_quarantined_with_the_remaining_ones() {
     env.advance(Duration::from_secs(60));
     env.windows();
     let (_, row) = env.table.rows.iter().next_back().expect("a row");
-    assert_eq!((exchanges(&row.draft).as_deref(), row.draft.further.len()), (Some(COPIES), 0));
+    assert_eq!((exchanges(&row.message).as_deref(), row.message.further.len()), (Some(COPIES), 0));
 }
 
 #[test]
@@ -86,7 +86,7 @@ fn a_message_stored_without_its_body_is_not_sent() {
     assert_eq!(next(&mut env, RETURNED), ["postrider"]);
     env.windows();
     let (&position, row) = env.table.rows.iter_mut().next().expect("a row");
-    row.draft.further[0].body = None;
+    row.message.further[0].body = None;
     env.request("retry", &[position]);
     assert_eq!(next(&mut env, Verdict::Confirmed), ["postrider"]);
     assert!(next(&mut env, Verdict::Confirmed).is_empty());

@@ -118,7 +118,7 @@ fn an_unmappable_event_is_quarantined_when_the_hold_ends() {
     env.commit(3, 1);
     env.answer_all(|_| Verdict::Confirmed);
     assert_eq!((env.table.rows.len(), env.relay.snapshot(env.now()).held_events), (2, 0));
-    assert!(env.table.rows.values().all(|row| row.draft.row.is_some()), "the outbox row is stored");
+    assert!(env.table.rows.values().all(|row| row.message.row.is_some()), "the outbox row is stored");
 }
 
 #[test]

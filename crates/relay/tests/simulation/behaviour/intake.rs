@@ -15,12 +15,8 @@ fn a_followed_table_is_an_outbox_with_its_own_route() {
     let mut env =
         TestEnv::new(|settings| settings.mapping.tables = vec![RelationName::new("shop", "events")]);
     let name = RelationName::new("shop", "renamed");
-    env.relay.follow_tables(vec![FollowedTable { oid: TABLE, name: name.clone(), until: None }]);
-    env.relay.follow_routes(&[TableRoute {
-        table: name,
-        exchange: None,
-        routing_key: "renamed".parse().ok(),
-    }]);
+    let route = TableRoute { table: name.clone(), exchange: None, routing_key: "renamed".parse().ok() };
+    env.relay.follow_tables(vec![FollowedTable { oid: TABLE, name, until: None }], &[route]);
     env.commit(1, 1);
     assert_eq!(env.windows()[0].messages[0].routing_key(), "renamed");
 }
@@ -91,7 +87,8 @@ fn an_event_that_the_slot_sends_again_is_counted_and_not_stored_twice() {
 
 #[test]
 fn a_refused_scheduled_event_never_blocks_its_aggregate() {
-    let mut env = TestEnv::with_options(|options| options.refuse_scheduled = true, |_| {});
+    let mut env = TestEnv::new(|_| {});
+    env.wal.values = vec![("aggregate_seq", "1".to_owned())];
     env.commit(SCHEDULED, 1);
     env.windows();
     env.commit_unmappable(SCHEDULED, 2);
@@ -125,7 +122,7 @@ fn a_header_that_cannot_be_sent_is_stored_so_that_a_retry_does_not_send_the_even
     env.wal.values = vec![("headers", format!(r#"{{"{}": 1}}"#, "n".repeat(300)))];
     env.commit(1, 1);
     env.windows();
-    assert_eq!(env.table.rows.values().map(|row| row.draft.bad_headers.len()).collect::<Vec<_>>(), [1]);
+    assert_eq!(env.table.rows.values().map(|row| row.message.bad_headers.len()).collect::<Vec<_>>(), [1]);
 }
 
 #[test]

@@ -12,7 +12,7 @@ fn a_full_buffer_pauses_reading_and_reports_saturation() {
     for seq in 1..=3 {
         env.commit(1, seq);
     }
-    assert!(!env.relay.accepting());
+    assert!(!env.relay.accepting() && env.relay.is_at_in_flight_limit());
     assert_eq!(env.relay.snapshot(env.now()).trouble(Duration::MAX), None, "it has only just become full");
     env.advance(Duration::from_secs(2));
     assert_eq!(env.relay.snapshot(env.now()).trouble(Duration::MAX), Some(NotReadyReason::Saturated));
@@ -23,15 +23,17 @@ fn a_full_buffer_pauses_reading_and_reports_saturation() {
 #[test]
 fn a_full_read_ahead_also_reports_saturation() {
     let mut env = TestEnv::new(|settings| (settings.lanes, settings.window_events) = (2, 4));
-    for aggregate in 0..16 {
-        assert!(env.relay.accepting());
-        env.commit(aggregate, 1);
+    let mut read = 0;
+    while env.relay.accepting() {
+        env.commit(read, 1);
+        read += 1;
     }
-    assert!(!env.relay.accepting(), "two windows for each lane are read ahead");
+    assert!((8..=32).contains(&read), "a few windows for each lane are read ahead, not {read} events");
+    assert!(!env.relay.is_at_in_flight_limit());
     assert_eq!(env.relay.snapshot(env.now()).trouble(Duration::MAX), None);
     env.advance(Duration::from_secs(2));
     assert_eq!(env.relay.snapshot(env.now()).trouble(Duration::MAX), Some(NotReadyReason::Saturated));
-    assert_eq!(env.answer_all(|_| Verdict::Confirmed).len(), 16);
+    assert_eq!(env.answer_all(|_| Verdict::Confirmed).len(), read as usize);
     assert!(env.relay.accepting());
 }
 
@@ -40,7 +42,7 @@ fn one_event_may_exceed_the_byte_limit() {
     let mut env = TestEnv::new(|settings| settings.in_flight_bytes = 1);
     assert!(env.relay.accepting());
     env.commit(1, 1);
-    assert!(!env.relay.accepting());
+    assert!(!env.relay.accepting() && env.relay.is_at_in_flight_limit());
     env.answer_all(|_| Verdict::Confirmed);
     assert!(env.relay.accepting());
 }

@@ -31,12 +31,10 @@ struct Run {
 impl Network {
     /// Delivers events that are given as commit time and aggregate.
     fn run(self, commits: &[(Duration, u32)]) -> Run {
-        let mut env = TestEnv::with_options(
-            |options| (options.extra_lanes, options.pipelining) = (self.extra_lanes, true),
-            |settings| {
-                (settings.events_per_key, settings.in_flight_bytes) = (self.events_per_key, 64 << 20);
-            },
-        );
+        let mut env = TestEnv::new(|settings| {
+            settings.extra_lanes = self.extra_lanes;
+            (settings.events_per_key, settings.in_flight_bytes) = (self.events_per_key, 64 << 20);
+        });
         let (start, mut broker_free_at) = (env.now, env.now);
         let mut unread = (0..).zip(commits).peekable();
         let mut in_flight: VecDeque<(Duration, Duration, Window)> = VecDeque::new();

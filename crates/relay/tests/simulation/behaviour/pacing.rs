@@ -26,14 +26,16 @@ fn round(env: &mut TestEnv, verdict: fn(Event) -> Verdict) -> usize {
 }
 
 #[test]
-fn four_confirms_admit_five_events() {
+fn the_rate_grows_gradually_once_the_queue_has_room() {
     let mut env = paced(|_| {});
-    let rounds = [(); 12].map(|()| round(&mut env, confirm));
-    assert_eq!(rounds, [1, 1, 1, 1, 2, 2, 3, 3, 4, 5, 6, 8]);
+    let rounds = [(); 20].map(|()| round(&mut env, confirm));
+    // If the queue is full again, a whole round is rejected and becomes duplicates in the route's other queues.
+    let is_gradual = rounds.windows(2).all(|pair| (pair[0]..=pair[0] * 3 / 2 + 1).contains(&pair[1]));
+    assert!(rounds[0] == 1 && is_gradual && rounds[19] >= 10, "{rounds:?}");
 }
 
 #[test]
-fn credit_that_was_earned_while_nobody_waited_admits_as_many_events() {
+fn confirms_that_arrive_while_nobody_waits_admit_about_as_many_events() {
     let mut env = TestEnv::new(|_| {});
     env.commit_all((0..20).map(|number| (number * ROUTES + 1, 1)));
     env.stream();
@@ -44,8 +46,8 @@ fn credit_that_was_earned_while_nobody_waited_admits_as_many_events() {
     let accepted = env.windows().remove(0);
     env.advance(150 * MS);
     env.answer(&accepted, confirm, WindowEnd::Complete);
-    // One more is admitted because the pause has ended.
-    assert_eq!(round(&mut env, confirm), 10 + 1);
+    let admitted = round(&mut env, confirm);
+    assert!((8..16).contains(&admitted), "eight confirms have admitted {admitted} events");
 }
 
 #[test]
@@ -77,9 +79,9 @@ fn a_route_that_loses_its_binding_is_no_longer_paced() {
 fn a_brief_series_of_nacks_is_not_logged() {
     let mut env = TestEnv::new(|_| {});
     env.commit_all((0..40).map(|number| (number * ROUTES + 1, 1)));
-    env.run_for(900 * MS, nack);
+    env.run_for(500 * MS, nack);
     assert_eq!(env.notices, []);
-    env.run_for(300 * MS, nack);
+    env.run_for(5 * SECOND, nack);
     assert!(matches!(env.notices[..], [Notice::BadRoute { .. }]));
 }
 

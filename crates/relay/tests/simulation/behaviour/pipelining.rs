@@ -9,13 +9,11 @@ use super::env::{READY, TestEnv, events};
 use crate::settings::copies;
 
 fn pipelined(window_events: usize, events_per_key: usize, extra_lanes: usize) -> TestEnv {
-    TestEnv::with_options(
-        |options| (options.extra_lanes, options.pipelining) = (extra_lanes, true),
-        |settings| {
-            (settings.window_events, settings.events_per_key) = (window_events, events_per_key);
-            settings.attempts = u32::MAX;
-        },
-    )
+    TestEnv::new(|settings| {
+        settings.extra_lanes = extra_lanes;
+        (settings.window_events, settings.events_per_key) = (window_events, events_per_key);
+        settings.attempts = u32::MAX;
+    })
 }
 
 #[test]
@@ -23,7 +21,7 @@ fn nothing_more_is_sent_behind_a_rejected_event() {
     let mut env = pipelined(2, 4, 0);
     (1..=10).for_each(|seq| env.commit(1, seq));
     let [first, second] = &env.windows()[..] else { panic!("expected two windows") };
-    assert_eq!(env.predecessors[&second.id], first.id);
+    assert_eq!(second.predecessor, Some(first.id));
     env.answer(first, |_| Verdict::Nacked, WindowEnd::Complete);
     env.advance(Duration::from_secs(1));
     assert!(env.windows().is_empty());
@@ -58,7 +56,7 @@ fn order_holds_unless_an_event_is_rejected() {
         while env.relay.snapshot(env.now()).in_flight_events > 0 {
             assert!(env.now < Duration::from_secs(3600), "seed {seed}: delivery has stopped");
             for window in env.windows() {
-                if let Some(&id) = env.predecessors.get(&window.id) {
+                if let Some(id) = window.predecessor {
                     let channel = channels.iter_mut().find(|channel| channel.back().unwrap().id == id);
                     channel.expect("the predecessor is the last on its channel").push_back(window);
                     successors += 1;
@@ -134,17 +132,12 @@ fn a_window_gets_no_successor_if_that_could_change_the_order() {
 }
 
 #[test]
-fn pipelining_needs_its_option_and_does_not_apply_with_extra_routes() {
-    for (pipelining, further) in [(false, Vec::new()), (true, vec![copies()])] {
-        let mut env = TestEnv::with_options(
-            |options| options.pipelining = pipelining,
-            |settings| {
-                (settings.window_events, settings.events_per_key, settings.mapping.further) = (2, 4, further);
-            },
-        );
-        (1..=10).for_each(|seq| env.commit(1, seq));
-        assert_eq!(env.windows().len(), 1);
-    }
+fn pipelining_does_not_apply_with_extra_routes() {
+    let mut env = TestEnv::new(|settings| {
+        (settings.window_events, settings.events_per_key, settings.mapping.further) = (2, 4, vec![copies()]);
+    });
+    (1..=10).for_each(|seq| env.commit(1, seq));
+    assert_eq!(env.windows().len(), 1);
 }
 
 #[test]

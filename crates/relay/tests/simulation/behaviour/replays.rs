@@ -1,10 +1,11 @@
 //! A replay is counted for its command, can be cancelled, and does not hold up live events.
 
+use postrider_relay::quarantine::RowCause;
 use postrider_relay::quarantine::Scope;
-use postrider_relay::quarantine::task::{RequestRow, RowCause};
-use postrider_relay::{Notice, QuarantineScope, Verdict, WindowEnd};
+use postrider_relay::quarantine::task::RequestRow;
+use postrider_relay::{QuarantineScope, Verdict, WindowEnd};
 
-use super::env::{MS, RETURNED, SECOND, TestEnv, confirm, events, nack};
+use super::env::{MS, RETURNED, SECOND, TestEnv, confirm, nack};
 use crate::settings::copies;
 use crate::table::State;
 use crate::wal::{Command, Event};
@@ -159,15 +160,4 @@ fn a_live_event_is_not_spilled_past_the_limit_behind_a_replay() {
         sent.iter().filter(|(_, event)| event.aggregate == 1).map(|(_, event)| event.seq).eq(1..=12),
         "{sent:?}"
     );
-}
-
-#[test]
-fn without_replay_ids_a_copy_is_retried_like_a_live_event() {
-    let mut env = TestEnv::with_options(|options| options.ignore_replay_ids = true, |_| {});
-    replay(&mut env, [(1, 1)]);
-    env.stream();
-    env.answer_all(|_| RETURNED);
-    env.advance(SECOND);
-    assert_eq!(events(&env.windows()[0]), [(1, 1)]);
-    assert!(matches!(env.notices[..], [Notice::BadRoute { settled: false, .. }]));
 }

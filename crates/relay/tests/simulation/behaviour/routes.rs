@@ -134,10 +134,7 @@ fn accept_completes_unrouted_events_but_still_publishes_each() {
 
 #[test]
 fn drop_completes_an_unrouted_event_without_delaying_its_aggregate() {
-    let mut env = TestEnv::with_options(
-        |options| options.drop_unrouted = true,
-        |settings| settings.unrouted = Unrouted::Accept,
-    );
+    let mut env = TestEnv::new(|settings| settings.unrouted = Unrouted::Drop);
     env.commit(1, 1);
     env.commit(1, 2);
     assert_eq!(env.answer_all(unroutable).len(), 2, "each is sent once, and no time passes");

@@ -1,6 +1,5 @@
 //! Which aggregates are spilled when the buffer is nearly full.
 
-use postrider_relay::quarantine::task::Task;
 use postrider_relay::{Lsn, Settings, Verdict, Window, WindowEnd};
 
 use super::env::{MS, SECOND, TestEnv, confirm, nack};
@@ -39,9 +38,10 @@ fn confirm_and_store(env: &mut TestEnv, windows: &[Window]) {
 }
 
 #[test]
-fn an_aggregate_is_busy_with_four_queued_events_and_a_sixty_fourth_of_a_limit() {
-    for (waited, expected) in [(80 * MS, [].as_slice()), (100 * MS, &[1, 2, 4])] {
-        let (mut env, windows) = nearly_full(&[(2, 11, 0), (3, 10, 0), (4, 5, 6000), (5, 4, 6000)], |_| {});
+fn aggregates_with_many_or_large_queued_events_are_spilled_once_delivery_has_proved_slow() {
+    for (waited, expected) in [(30 * MS, [].as_slice()), (SECOND, &[1, 2, 4])] {
+        let others = [(2, 40, 0), (3, 6, 0), (4, 8, 10_000), (5, 2, 50_000)];
+        let (mut env, windows) = nearly_full(&others, |_| {});
         env.advance(waited);
         confirm_and_store(&mut env, &windows);
         assert_eq!(spilled(&env), expected);
@@ -49,8 +49,8 @@ fn an_aggregate_is_busy_with_four_queued_events_and_a_sixty_fourth_of_a_limit() 
 }
 
 #[test]
-fn a_busy_aggregate_stays_in_memory_while_the_broker_confirms_ten_thousand_events_a_second() {
-    for (confirms, expected) in [([1000, 1000], [].as_slice()), ([1000, 999], &[1])] {
+fn a_busy_aggregate_stays_in_memory_only_while_the_broker_confirms_quickly() {
+    for (confirms, expected) in [([3000, 3000], [].as_slice()), ([3000, 200], &[1])] {
         let (mut env, windows) = nearly_full(&[], |_| {});
         for confirms in confirms {
             env.commit_all((10..10 + confirms).map(|aggregate| (aggregate, 1)));
@@ -112,18 +112,18 @@ fn an_aggregate_that_finds_no_room_goes_back_to_memory_and_the_others_keep_their
 }
 
 #[test]
-fn scheduled_and_spilled_events_share_a_task() {
+fn neither_scheduled_nor_spilled_events_wait_for_a_backlog_of_the_others_to_be_stored() {
     let mut env = TestEnv::with_spilling(1 << 30, |settings| {
-        (settings.in_flight_events, settings.in_flight_bytes) = (2000, 1 << 30);
+        (settings.in_flight_events, settings.in_flight_bytes) = (6000, 1 << 30);
     });
     env.commit(1, 1);
     env.answer_all(nack);
-    env.commit_all((2..=1000).flat_map(|seq| [(1, seq), (SCHEDULED, seq)]));
+    env.commit_all((2..=3000).flat_map(|seq| [(1, seq), (SCHEDULED, seq)]));
     env.stream();
-    env.tasks.clear();
-    env.windows();
-    let Task::Store(rows) = &*env.tasks[0].1 else { panic!("{:?}", env.tasks) };
-    assert_eq!((rows.len(), rows.iter().filter(|row| row.due_us.is_some()).count()), (1000, 500));
+    env.holds_tasks = true;
+    env.finish_tasks_while(|env| env.table.rows.len() < 2000);
+    let stored = [State::Waiting, State::Scheduled].map(|state| env.rows(state));
+    assert!(stored.iter().all(|rows| *rows >= 500), "{stored:?}");
 }
 
 #[test]

@@ -1,7 +1,6 @@
 //! Events that are read back from the table: what a clean end waits for, and what happens when the broker rejects them.
 
-use postrider_relay::quarantine::Scope;
-use postrider_relay::quarantine::task::{RowCause, Task};
+use postrider_relay::quarantine::{RowCause, Scope};
 use postrider_relay::{ExtraRoute, Notice, Position, Settings, Verdict, Window, WindowEnd};
 
 use super::env::{MS, RETURNED, SECOND, TestEnv, confirm, nack};
@@ -215,18 +214,13 @@ fn a_spilled_event_that_fails_is_logged_with_the_number_of_its_followers() {
 }
 
 #[test]
-fn a_read_does_not_pass_the_rows_that_were_delivered_before() {
-    let mut env = TestEnv::with_spilling(1 << 30, |settings| settings.in_flight_events = 8);
-    (1..=8).for_each(|seq| env.commit(1, seq));
+fn reading_a_spilled_aggregate_does_not_slow_down_as_its_rows_are_delivered() {
+    let mut env = TestEnv::with_spilling(1 << 30, |settings| settings.in_flight_events = 60);
+    (1..=60).for_each(|seq| env.commit(1, seq));
     env.run_for(50 * MS, nack);
-    let positions: Vec<_> = env.table.rows.keys().copied().collect();
-    env.run_for(SECOND, confirm);
-    let Some(Task::Read { units, .. }) =
-        env.tasks.iter().map(|(_, task)| &**task).rfind(|task| matches!(task, Task::Read { .. }))
-    else {
-        panic!("no row was read")
-    };
-    assert!(units[0].1 >= positions[5], "{units:?}");
+    assert_eq!(env.rows(State::Waiting), 60);
+    assert_eq!(env.run_for(SECOND, confirm).len(), 60);
+    assert!(env.table.dead_entries_read <= 60, "{}", env.table.dead_entries_read);
 }
 
 #[test]

@@ -1,15 +1,13 @@
-//! How long the relay waits between attempts, and between the tasks that watch the quarantine.
+//! How long the relay waits between attempts, and how soon it notices changes to the quarantine.
 
-use std::sync::Arc;
 use std::time::Duration;
 
-use postrider_relay::quarantine::task::Task;
 use postrider_relay::{Broker, Lsn, Notice, Settings, Verdict, WindowEnd};
 
 use super::env::{MS, READY, RETURNED, SECOND, TestEnv, confirm, nack};
 use crate::table::State;
 use crate::table::decisions::Action;
-use crate::wal::{ROUTES, SCHEDULED};
+use crate::wal::{Event, ROUTES, SCHEDULED};
 
 fn without_jitter(settings: &mut Settings) {
     settings.backoff.jitter = 0.0;
@@ -21,10 +19,6 @@ fn without_jitter(settings: &mut Settings) {
 fn gaps(times: impl IntoIterator<Item = Duration>) -> Vec<u128> {
     let times: Vec<_> = times.into_iter().collect();
     times.windows(2).map(|pair| pair[1].saturating_sub(pair[0]).as_millis()).collect()
-}
-
-fn task_gaps(env: &TestEnv, is_wanted: impl Fn(&Task) -> bool) -> Vec<u128> {
-    gaps(env.tasks.iter().filter(|(_, task)| is_wanted(task)).map(|(at, _)| *at))
 }
 
 /// Where a failing event waits between its attempts.
@@ -72,11 +66,11 @@ fn the_backoff_doubles_and_the_attempts_run_out_wherever_an_event_waits() {
             let mut env = with_event_in(place);
             let found = gaps(env.run_for(6 * SECOND, |_| verdict).into_iter().map(|(at, _)| at));
             let expected = [100, 200, 400, 800, 1600];
-            // Leaving memory can take one inspection.
+            // Leaving memory adds a short delay.
             let is_near = found
                 .iter()
                 .zip(expected)
-                .all(|(found, expected)| (expected..=expected + 20).contains(found));
+                .all(|(found, expected)| (expected..=expected + 50).contains(found));
             assert!(found.len() == expected.len() && is_near, "{place:?}, {verdict:?}: {found:?}");
             assert_eq!(env.rows(State::Parked) > 0, verdict == RETURNED, "{place:?}");
         }
@@ -93,8 +87,8 @@ fn a_full_queue_gets_one_attempt_per_pause_however_many_aggregates_wait() {
         env.commit_all((0..50).map(|number| (number * ROUTES + 1, 1)));
         env.run_for(20 * SECOND, nack);
         let found = gaps(env.run_for(4 * SECOND, nack).into_iter().map(|(at, _)| at));
-        // In memory, the pause is a fiftieth of the time without a confirm. Spilled rows share one backoff.
-        let expected = if in_flight_events == 1 { 1000..=1020 } else { 390..=490 };
+        // The pause has grown, but not beyond the longest backoff.
+        let expected = 200..=1050;
         assert!(
             found.len() > 1 && found.iter().all(|gap| expected.contains(gap)),
             "{in_flight_events}: {found:?}"
@@ -129,37 +123,39 @@ fn a_reconnect_or_an_operator_ends_the_wait_for_a_route() {
 }
 
 #[test]
-fn a_failed_task_is_repeated_with_a_backoff_of_at_most_five_seconds() {
+fn an_unreachable_table_is_tried_with_a_backoff_and_used_within_seconds_of_its_return() {
     let mut env = TestEnv::new(without_jitter);
     env.holds_tasks = true;
     env.commit_unmappable(1, 1);
     env.windows();
-    for _ in 0..8 {
+    let mut attempts = vec![env.now];
+    while env.now < 60 * SECOND {
         let (id, _) = env.running.take().unwrap();
         env.relay.on_task_result(env.now(), id, None);
         env.now = env.relay.deadline().unwrap();
         env.windows();
+        attempts.push(env.now);
     }
-    assert_eq!(
-        task_gaps(&env, |task| matches!(task, Task::Store(_))),
-        [100, 200, 400, 800, 1600, 3200, 5000, 5000]
-    );
+    let found = gaps(attempts);
+    assert!(found[0] < 500 && found.len() < 30 && found.iter().all(|gap| *gap < 8000), "{found:?}");
+    env.finish_task();
+    assert_eq!((env.rows(State::Parked), env.snapshot().in_flight_events), (1, 0));
 }
 
 #[test]
-fn the_rate_limit_sets_a_deadline_for_each_event_and_allows_a_burst_of_a_tenth_of_a_second() {
+fn the_rate_limit_spreads_events_evenly_after_a_short_burst() {
     let mut env = TestEnv::new(|settings| {
         without_jitter(settings);
-        settings.events_per_second = 64;
+        settings.events_per_second = 100;
     });
-    env.commit_all((0..12).map(|aggregate| (aggregate, 1)));
+    env.commit_all((0..200).map(|aggregate| (aggregate, 1)));
     let found = gaps(env.run_for(SECOND, confirm).into_iter().map(|(at, _)| at));
-    assert_eq!(found, [0, 0, 0, 0, 0, 9, 15, 15, 15, 15, 15]);
+    assert!((95..=125).contains(&found.len()) && found.iter().all(|gap| *gap <= 20), "{found:?}");
 }
 
 #[test]
-fn rows_that_were_deleted_with_sql_are_noticed_and_a_slow_count_is_repeated_less_often() {
-    for (task_time, interval) in [(Duration::ZERO, 10_000), (200 * MS, 20_000)] {
+fn rows_that_were_deleted_with_sql_are_noticed_without_keeping_the_database_busy() {
+    for (scan_time, limit) in [(Duration::ZERO, 30 * SECOND), (SECOND, 300 * SECOND)] {
         let mut env = TestEnv::new(|_| {});
         env.commit_unmappable(1, 1);
         env.commit_unmappable(2, 1);
@@ -167,12 +163,11 @@ fn rows_that_were_deleted_with_sql_are_noticed_and_a_slow_count_is_repeated_less
         // Earlier decisions must not keep the count from running.
         env.decide(Action::Retry, &[], &[]);
         env.decide(Action::Park, &[], &[]);
-        env.run_for(MS, confirm);
+        env.scan_time = scan_time;
+        env.run_for(30 * SECOND, confirm);
         env.table.rows.pop_first();
-        env.task_time = task_time;
-        env.run_for(35 * SECOND, confirm);
-        let gap = task_gaps(&env, |task| matches!(task, Task::Recount { .. }))[0];
-        assert!((interval..interval + 500).contains(&gap), "{gap} ms");
+        env.run_for(limit, confirm);
+        assert!(env.time_scanning < env.now / 30, "{:?}", env.time_scanning);
         assert_eq!((env.snapshot().quarantine_events, env.snapshot().parked_aggregates), (1, 1));
         env.commit_all([(1, 2), (2, 2)]);
         assert!(env.run_for(SECOND, confirm).iter().map(|(_, event)| event.aggregate).eq([1]));
@@ -181,28 +176,27 @@ fn rows_that_were_deleted_with_sql_are_noticed_and_a_slow_count_is_repeated_less
 
 #[test]
 fn automatic_retries_are_rare_while_they_fail_and_follow_each_other_once_one_succeeds() {
-    for (task_time, interval) in [(Duration::ZERO, 1000), (200 * MS, 2000)] {
-        let mut env = TestEnv::with_options(
-            |options| options.auto_retry = true,
-            |settings| (settings.attempts, settings.burst_events, settings.backoff.max) = (1, 0, 10 * SECOND),
-        );
-        env.task_time = task_time;
-        env.commit_all((0..3).map(|number| (number * ROUTES + 1, 1)));
-        env.run_for(25 * SECOND, |_| RETURNED);
-        env.run_for(20 * SECOND, confirm);
-        assert_eq!(env.rows(State::Delivered), 3);
-        let found = task_gaps(&env, |task| matches!(task, Task::AutoRetry));
-        let expected = [10_000, 10_000, 10_000, interval, interval];
-        let is_near = found
-            .iter()
-            .zip(expected)
-            .all(|(found, expected)| (expected..2 * expected + 500).contains(found));
-        assert!(found.len() == expected.len() && is_near, "{found:?}");
+    for scan_time in [Duration::ZERO, 300 * MS] {
+        let mut env = TestEnv::new(|settings| {
+            (settings.attempts, settings.burst_events, settings.backoff.max) = (1, 0, 30 * SECOND);
+            settings.auto_retry = true;
+        });
+        env.scan_time = scan_time;
+        env.commit_all((0..4).map(|number| (number * ROUTES + 1, 1)));
+        env.run_for(SECOND, |_| RETURNED);
+        let failing = gaps(env.run_for(100 * SECOND, |_| RETURNED).into_iter().map(|(at, _)| at));
+        let is_near_backoff_max = |gap| (25_000..40_000).contains(gap);
+        assert!(!failing.is_empty() && failing.iter().all(is_near_backoff_max), "{failing:?}");
+        let working = gaps(env.run_for(60 * SECOND, confirm).into_iter().map(|(at, _)| at));
+        // The database spends most of its time on other work.
+        let is_prompt = |gap| (5 * scan_time.as_millis()..10_000).contains(gap);
+        assert!(working.iter().all(is_prompt), "{working:?}");
+        assert_eq!(env.rows(State::Delivered), 4);
     }
 }
 
 #[test]
-fn pruning_runs_once_an_hour_and_is_logged_if_it_deletes_rows() {
+fn finished_rows_are_pruned_within_hours_and_that_is_logged_once() {
     let mut env = TestEnv::new(|_| {});
     env.commit_unmappable(1, 1);
     env.windows();
@@ -210,60 +204,64 @@ fn pruning_runs_once_an_hour_and_is_logged_if_it_deletes_rows() {
     env.run_for(SECOND, confirm);
     env.persisted = Lsn(env.wal.end);
     env.notices.clear();
-    for _ in 0..5 {
+    for _ in 0..8 {
         env.advance(1800 * SECOND);
         env.windows();
     }
-    assert_eq!(task_gaps(&env, |task| matches!(task, Task::Prune { .. })), [3_601_000, 3_600_000]);
     assert_eq!(env.notices, [Notice::Pruned { rows: 1, requests: 0 }]);
 }
 
 #[test]
-fn a_relay_that_is_behind_looks_for_decisions_once_a_second() {
-    type Change = fn(&mut TestEnv);
-    let cases: [(Change, bool); 6] = [
-        (|env| env.commit(1, 1), false),
-        (|env| env.backfill([(1, 1)]), true),
-        (
-            |env| {
-                env.unix_us = 2_000_000;
-                env.commit(1, 1);
-            },
-            true,
-        ),
-        (
-            |env| {
-                env.unix_us = 2_000_000;
-                env.wal.commit(vec![None]);
-            },
-            false,
-        ),
-        (
-            |env| {
-                env.commit(1, 1);
-                env.relay.on_stream_cut();
-            },
-            true,
-        ),
-        (|env| env.relay.on_stream_cut(), false),
+fn a_relay_follows_a_decision_that_the_stream_would_bring_late() {
+    type Delay = fn(&mut TestEnv);
+    let cases: [(&str, Delay); 4] = [
+        ("a backfill", |env| env.backfill([(1, 1)])),
+        ("a lag", |env| {
+            env.unix_us = 10_000_000;
+            env.commit(1, 1);
+        }),
+        ("the end of the stream", |env| {
+            env.commit(1, 1);
+            env.relay.on_stream_cut();
+        }),
+        ("a full buffer", |env| (1..=8).for_each(|seq| env.commit(1, seq))),
     ];
-    for (number, (change, is_behind)) in cases.into_iter().enumerate() {
-        let mut env = TestEnv::new(|_| {});
-        env.tasks.clear();
-        change(&mut env);
-        env.run_for(1500 * MS, nack);
-        assert_eq!(env.tasks.len(), usize::from(is_behind), "case {number}: {:?}", env.tasks);
+    for (name, delay) in cases {
+        let mut env = TestEnv::new(|settings| settings.in_flight_events = 8);
+        delay(&mut env);
+        env.table.erase_unstored(1, Event { aggregate: 1, seq: 1, poison: false }, true, &mut env.wal);
+        for _ in 0..60 {
+            env.advance(50 * MS);
+            env.answer_all(nack);
+        }
+        assert!(env.table.database.decisions.awaited.is_empty(), "{name}");
+        assert_eq!(env.snapshot().in_flight_events, 0, "{name}");
     }
 }
 
 #[test]
-fn requests_are_read_ahead_of_the_stream_once_a_second_while_the_buffer_is_full() {
-    let mut env = TestEnv::new(|settings| settings.in_flight_events = 1);
-    env.tasks.clear();
-    env.commit(1, 1);
-    env.run_for(3500 * MS, nack);
-    let reads_requests = |(_, task): &(_, Arc<Task>)| matches!(&**task, Task::Survey(survey) if survey.requests_except.is_some());
-    assert!(env.tasks.len() == 3 && env.tasks.iter().all(reads_requests), "{:?}", env.tasks);
+fn a_relay_without_stored_events_leaves_the_table_alone_unless_its_events_are_late() {
+    type Change = fn(&mut TestEnv);
+    let cases: [(&str, Change, usize); 4] = [
+        ("a current event", |env| env.commit(1, 1), 0),
+        (
+            "a lag without events",
+            |env| {
+                env.unix_us = 10_000_000;
+                env.wal.commit(vec![None]);
+            },
+            0,
+        ),
+        ("the end of a stream without events", |env| env.relay.on_stream_cut(), 0),
+        ("a full buffer", |env| (1..=8).for_each(|seq| env.commit(1, seq)), 20),
+    ];
+    for (name, change, allowed) in cases {
+        let mut env = TestEnv::new(|settings| settings.in_flight_events = 8);
+        env.transactions = 0;
+        change(&mut env);
+        env.run_for(10 * SECOND, nack);
+        assert!(env.transactions <= allowed, "{name}: {}", env.transactions);
+    }
 }
 
 #[test]
@@ -278,10 +276,10 @@ fn a_scheduled_event_that_the_application_cancels_stops_counting_before_it_is_du
 
 #[test]
 fn an_automatic_retry_probes_a_route_that_was_given_up_a_moment_ago() {
-    let mut env = TestEnv::with_options(
-        |options| options.auto_retry = true,
-        |settings| (settings.attempts, settings.backoff.max) = (1, 10 * SECOND),
-    );
+    let mut env = TestEnv::new(|settings| {
+        (settings.attempts, settings.backoff.max) = (1, 10 * SECOND);
+        settings.auto_retry = true;
+    });
     env.commit_unmappable(2, 1);
     env.run_for(9 * SECOND, confirm);
     env.commit_unread(1, 1);

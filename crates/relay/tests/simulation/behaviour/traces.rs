@@ -8,7 +8,7 @@ use crate::table::decisions::Action;
 const PARENT: &str = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-";
 
 fn traced(headers: &str) -> TestEnv {
-    let mut env = TestEnv::with_options(|options| options.tracing = true, |settings| settings.attempts = 1);
+    let mut env = TestEnv::new(|settings| (settings.tracing, settings.attempts) = (true, 1));
     env.wal.values = vec![("headers", format!(r#"{{"tenant": "a", {headers}}}"#))];
     env.commit(1, 1);
     env

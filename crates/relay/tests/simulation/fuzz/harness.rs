@@ -4,12 +4,12 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::Duration;
 
 use bytes::Bytes;
-use postrider_relay::internal::{EventRow, Item, decode_frame};
 use postrider_relay::quarantine::PositionPage;
 use postrider_relay::quarantine::task::{RowCounts, Task, TaskOutput, TaskResult};
 use postrider_relay::{
-    Broker, BrokerLimits, CheckOutcome, Frame, Lsn, Mapper, MappingSettings, Message, Now, Options, Output,
-    Position, ProtocolError, PublishResult, Relay, Settings, Verdict, Window, WindowEnd,
+    Broker, BrokerLimits, CheckOutcome, EventRow, Frame, Item, Lsn, Mapper, MappingSettings, Message, Now,
+    Output, Position, ProtocolError, PublishResult, Relay, Settings, Verdict, Window, WindowEnd,
+    decode_frame,
 };
 
 use super::corpus::Corpus;
@@ -78,7 +78,6 @@ pub(crate) fn assert_coverage(outcomes: &BTreeMap<String, u64>) {
 /// Runs the mapper alone.
 fn map(corpus: &Corpus, input: &[Step], seen: &mut BTreeSet<String>) {
     let mut mapper = Mapper::new(mapping(corpus));
-    mapper.accept_scheduled_rows();
     for step in input {
         let Step::Message(message) = step else { continue };
         let position = Position { commit_lsn: Lsn(u64::MAX), index: u32::MAX };
@@ -119,7 +118,7 @@ struct Harness<'a> {
 impl<'a> Harness<'a> {
     fn new(corpus: &'a Corpus) -> Self {
         let now = Now { mono: Duration::ZERO, unix_us: EPOCH_US };
-        let mut relay = Relay::with_options(settings(corpus), &Options::default());
+        let mut relay = Relay::new(settings(corpus));
         relay.on_session_start(now);
         Self { corpus, relay, now, described: HashMap::new(), open: None, rows: 0, safe_position: 0 }
     }
@@ -228,7 +227,7 @@ impl<'a> Harness<'a> {
                         matches!(&*task, Task::Open { .. } | Task::Positions { .. } | Task::Survey(_));
                     self.relay.on_task_result(self.now, id, known.then(|| task_result(&task)));
                 }
-                Output::Publish { .. } => panic!("something was published without a broker"),
+                Output::Publish(_) => panic!("something was published without a broker"),
                 _ => {}
             }
         }
@@ -256,7 +255,7 @@ impl<'a> Harness<'a> {
                         }
                         self.relay.on_task_result(self.now, id, Some(task_result(&task)));
                     }
-                    Output::Publish { window, .. } => {
+                    Output::Publish(window) => {
                         published += window.messages.len();
                         self.confirm(&window);
                     }
@@ -298,7 +297,7 @@ fn task_result(task: &Task) -> TaskResult {
             page,
         },
         Task::Positions { .. } => TaskOutput::Positions(page),
-        Task::Store(rows) if rows[0].is_waiting() => TaskOutput::Stored { now_us: EPOCH_US },
+        Task::Store(rows) if rows[0].cause.is_waiting() => TaskOutput::Stored { now_us: EPOCH_US },
         Task::Store(_) => TaskOutput::Quarantined { released: Vec::new(), free: Vec::new() },
         Task::Request { .. } | Task::AutoRetry | Task::Delivered(_) => {
             TaskOutput::Changed { rows: 0, aggregates: Vec::new() }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use postrider_relay::internal::{AssembleError, Assembler, Question};
+use postrider_relay::{AssembleError, Assembler, Question};
 
 use super::corpus::Corpus;
 use super::mutation::{Step, mutate_stream};

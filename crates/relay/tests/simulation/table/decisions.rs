@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 use std::ops::Range;
 
-use postrider_relay::quarantine::AggregateHash;
-use postrider_relay::quarantine::task::{Erasures, Refresh, RequestRow, RowCause, RowToStore, TaskOutput};
+use postrider_relay::quarantine::task::{Erasures, Refresh, RequestRow, TaskOutput};
+use postrider_relay::quarantine::{AggregateHash, NewRow, RowCause};
 use postrider_relay::{AggregateKey, Lsn, Position};
 
 use super::{Row, State, Table};
@@ -46,6 +46,10 @@ pub(crate) struct Decisions {
     pub(crate) requests: Vec<RequestRow>,
     /// The decisions whose commands are still waiting for the relay, with their rows.
     pub(crate) awaited: BTreeMap<i64, Vec<Position>>,
+    /// For each erasure, the number of its events that the relay has recorded as delivered.
+    delivered: BTreeMap<i64, usize>,
+    /// That number as each command has read it when its wait ended.
+    pub(crate) reported: BTreeMap<i64, usize>,
     /// Each aggregate that was discarded as a whole, the end of the WAL at that time, and the decision.
     discarded: Vec<(AggregateHash, Lsn, i64)>,
     /// The member `erasure` of each request that has one.
@@ -70,7 +74,7 @@ impl Decisions {
     }
 
     /// Returns the rows that a task omits, and those that it stores.
-    pub(crate) fn omit_erased(&self, rows: &[RowToStore]) -> (Vec<RowToStore>, Vec<RowToStore>) {
+    pub(crate) fn omit_erased(&self, rows: &[NewRow]) -> (Vec<NewRow>, Vec<NewRow>) {
         let unseen = self.erasures_after(self.seen);
         rows.iter().cloned().partition(|row| row.is_omitted(&unseen))
     }
@@ -165,11 +169,20 @@ impl Table {
     }
 
     pub(crate) fn refresh(&mut self, refresh: &Refresh) -> TaskOutput {
-        let Refresh { decision, seen, unsettled, .. } = refresh;
+        let Refresh { decision, seen, unsettled, delivered, .. } = refresh;
         let decisions = &mut self.database.decisions;
         (decisions.seen, decisions.unsettled) = (*seen, unsettled.clone());
-        decisions.awaited.retain(|id, _| id > seen || unsettled.contains(id));
         let request = &decision.command.request;
+        if *delivered > 0 {
+            decisions.delivered.entry(request.id).or_insert(*delivered);
+        }
+        decisions.awaited.retain(|id, _| {
+            let is_awaited = id > seen || unsettled.contains(id);
+            if !is_awaited {
+                decisions.reported.insert(*id, decisions.delivered.get(id).copied().unwrap_or_default());
+            }
+            is_awaited
+        });
         let of_rows = request.positions.iter().filter_map(|at| self.rows.get(at)?.order_key());
         let keys: BTreeSet<_> = of_rows.chain(request.aggregates.iter().copied()).collect();
         let is_released = |key| self.head(key).map(|(_, state)| state == State::Released);
@@ -198,7 +211,7 @@ impl Table {
     }
 
     /// Gives new rows the state of their aggregates, and returns the aggregates that this has released.
-    pub(crate) fn follow_heads(&mut self, new: &[RowToStore]) -> Vec<AggregateHash> {
+    pub(crate) fn follow_heads(&mut self, new: &[NewRow]) -> Vec<AggregateHash> {
         let mut by_key = BTreeMap::<_, Vec<_>>::new();
         for stored in new {
             let row = self.rows.get_mut(&stored.position).expect("it was just stored");
@@ -214,9 +227,8 @@ impl Table {
         let mut released = Vec::new();
         for (key, new) in by_key {
             let Some((first, state)) = self.head(key) else { continue };
-            let is_orphan = |row: &&RowToStore| {
-                row.position == first && row.cause == Some(RowCause::Follower) && !row.released
-            };
+            let is_orphan =
+                |row: &&NewRow| row.position == first && row.cause == RowCause::Follower && !row.released;
             let state = if new.iter().any(is_orphan) { State::Released } else { state };
             if new.iter().any(|row| row.released != (state == State::Released)) {
                 let rows =

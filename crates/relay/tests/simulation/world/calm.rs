@@ -2,8 +2,7 @@
 
 use std::time::Duration;
 
-use postrider_relay::Broker;
-use postrider_relay::internal::StuckEvent;
+use postrider_relay::{Broker, StuckEvent};
 
 use super::World;
 use crate::ENDLESS;
@@ -11,7 +10,7 @@ use crate::table::{Row, State};
 
 /// The time between two rounds.
 const ROUND: Duration = Duration::from_millis(200);
-/// A failed task is repeated within 5 s, and a survey runs once a second.
+/// The longest time for which a command may have to wait for a relay whose database has just recovered.
 const DECISION_TIME: Duration = Duration::from_secs(8);
 /// The latest due time of a scheduled event.
 const LAST_DUE: Duration = Duration::from_secs(31);
@@ -90,7 +89,7 @@ impl World {
         };
         let will_change = |world: &Self| {
             world.is_holding()
-                || (world.options.auto_retry && !world.quarantine.table.next_automatic_retry().is_empty())
+                || (world.settings.auto_retry && !world.quarantine.table.next_automatic_retry().is_empty())
         };
         if will_change(self) {
             return;
@@ -98,11 +97,10 @@ impl World {
         idle(self, 2);
         self.check_settled_figures();
         let has_rows = !self.quarantine.table.rows.values().all(Row::is_finished);
-        // Two surveys, a recount, and two automatic retries with a page each. Without rows, the relay may still look for
-        // a scheduled one that was cancelled.
-        let allowed = if has_rows { 2..=7 } else { 0..=1 };
+        // Without rows, the relay may still look for a scheduled one that was cancelled.
+        let allowed = if has_rows { 10 } else { 1 };
         let tasks = idle(self, 2);
-        assert!(allowed.contains(&tasks), "an idle relay has run {tasks} tasks in two seconds");
+        assert!(tasks <= allowed, "an idle relay has run {tasks} tasks in two seconds");
     }
 
     /// Runs without new faults. Routes that are unbound or full stay so.

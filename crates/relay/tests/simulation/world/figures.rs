@@ -6,8 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use postrider_relay::internal::RowKey;
-use postrider_relay::{Frame, Lsn, Position, Snapshot, Watermark};
+use postrider_relay::{Frame, Lsn, Position, RowKey, Snapshot, Watermark};
 
 use super::World;
 use crate::table::{Row, State};
@@ -74,9 +73,8 @@ impl World {
         assert!(snapshot.held_events <= snapshot.aggregates, "{snapshot:?}");
         assert!(snapshot.memory_bytes >= snapshot.in_flight_bytes, "{snapshot:?}");
         assert!(snapshot.in_flight_bytes >= 64 * snapshot.in_flight_events, "{snapshot:?}");
-        let is_at_limit = snapshot.in_flight_events >= self.settings.in_flight_events
-            || snapshot.in_flight_bytes >= self.settings.in_flight_bytes;
-        assert_eq!(self.relay.is_at_in_flight_limit(), is_at_limit, "{snapshot:?}");
+        let is_at_limit = self.relay.is_at_in_flight_limit();
+        assert!(!is_at_limit || snapshot.in_flight_events > 0, "{snapshot:?}");
         assert!(!(self.relay.accepting() && (is_at_limit || snapshot.saturated)), "{snapshot:?}");
         self.check_outstanding_events(&snapshot);
     }

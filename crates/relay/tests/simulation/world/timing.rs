@@ -1,9 +1,11 @@
 //! Checks when the relay acts: it names the time of its next action, and it runs no task without a reason.
 
+use std::collections::HashMap;
+use std::mem::{Discriminant, discriminant};
 use std::time::Duration;
 
-use postrider_relay::quarantine::Scope;
-use postrider_relay::quarantine::task::{RowCause, RowToStore, Task};
+use postrider_relay::quarantine::task::Task;
+use postrider_relay::quarantine::{NewRow, RowCause, Scope};
 use postrider_relay::{Broker, Output, Reason, Unrouted};
 
 use super::World;
@@ -19,9 +21,8 @@ pub(super) struct TaskLog {
     is_index_loaded: bool,
     /// When the last task failed, if it has to be repeated.
     failed_at: Option<Duration>,
-    recounted_at: Option<Duration>,
-    auto_retried_at: Option<Duration>,
-    pruned_at: Option<Duration>,
+    /// When each kind of task that reads the whole table last started.
+    scanned_at: HashMap<Discriminant<Task>, Duration>,
 }
 
 impl TaskLog {
@@ -39,9 +40,6 @@ impl World {
     /// Lets time pass without input. A caller that slept until the relay's deadline must not have missed anything.
     pub(super) fn sleep(&mut self, pause: Duration) {
         self.run_outputs();
-        // Building a window can make an event eligible for a kind of window that was tried before. It then leaves with the
-        // next poll.
-        self.run_outputs();
         let (until, deadline) = (self.now + pause, self.relay.deadline().unwrap_or(Duration::MAX));
         assert!(
             deadline >= self.now,
@@ -58,7 +56,7 @@ impl World {
                     **task,
                     Task::Survey(_) | Task::Recount { .. } | Task::AutoRetry | Task::Prune { .. }
                 ),
-                Output::Publish { .. } => has_lane,
+                Output::Publish(_) => has_lane,
                 Output::Check(_) => true,
                 _ => false,
             };
@@ -77,10 +75,10 @@ impl World {
         }
     }
 
-    fn check_row(&self, row: &RowToStore) {
+    fn check_row(&self, row: &NewRow) {
         // A replayed copy has no key, because giving it up does not give up its event.
         assert_eq!(row.row_key.is_some(), self.marks_rows && row.replay.is_none(), "{row:?}");
-        if row.is_waiting() {
+        if row.cause.is_waiting() {
             return;
         }
         // The cause decides whether a row is retried automatically.
@@ -89,7 +87,7 @@ impl World {
             Reason::Unrouted | Reason::Unconfirmed | Reason::ChannelClosed => RowCause::Route,
             _ => RowCause::Message,
         };
-        assert_eq!(row.cause, Some(cause), "{row:?}");
+        assert_eq!(row.cause, cause, "{row:?}");
         if row.reason == Reason::Unrouted && row.replay.is_none() {
             assert_eq!(row.scope == Scope::Event, self.settings.unrouted == Unrouted::Event, "{row:?}");
         }
@@ -106,27 +104,18 @@ impl World {
                 "{task:?} is repeated at once"
             );
         }
-        let keep_apart = |last: &mut Option<Duration>, seconds| {
-            let is_due = last.replace(now).is_none_or(|last| now >= last + Duration::from_secs(seconds));
-            assert!(is_due, "{task:?} runs too often");
-        };
+        if matches!(task, Task::Recount { .. } | Task::AutoRetry | Task::Prune { after: None, .. }) {
+            let last = log.scanned_at.insert(discriminant(task), now);
+            let is_due = last.is_none_or(|last| now >= last + Duration::from_secs(1));
+            assert!(is_due, "{task:?} reads the whole table more than once a second");
+        }
         let is_ending = matches!(self.ending, Some(Ending::Drain | Ending::Session));
         let is_useful = match task {
             Task::Page { .. } | Task::Read { .. } | Task::ReadDue { .. } => {
                 !is_ending && matches!(self.broker.state(), Broker::Ready(_))
             }
-            Task::Recount { expected, .. } => {
-                keep_apart(&mut log.recounted_at, 10);
-                !is_ending && *expected > 0
-            }
-            Task::AutoRetry => {
-                keep_apart(&mut log.auto_retried_at, 1);
-                self.options.auto_retry
-            }
-            Task::Prune { after: None, .. } => {
-                keep_apart(&mut log.pruned_at, 3600);
-                !is_ending
-            }
+            Task::Recount { expected, .. } => !is_ending && *expected > 0,
+            Task::AutoRetry => self.settings.auto_retry,
             Task::Open { .. } | Task::Positions { .. } | Task::Survey(_) | Task::Prune { .. } => !is_ending,
             Task::Finish { delivered, failed, replays } => delivered.len() + failed.len() + replays.len() > 0,
             Task::Store(rows) => {

@@ -3,7 +3,7 @@
 use serde_json::{Map, Value, json};
 
 use super::metric::{Kind, Metric};
-use super::query::{self, DEPLOYMENT, Query, RELAY};
+use super::query::{self, DEPLOYMENT, Query};
 
 /// The values of a label that names a state, each with its colour.
 type States = &'static [(&'static str, &'static str)];
@@ -146,14 +146,10 @@ fn queries(metric: &Metric, unit: Unit, single: bool) -> Vec<Query> {
 
 /// One line for each relay, or for each slot.
 fn timeline(metric: &Metric, unit: Unit, states: States) -> Query {
-    let mut index =
-        query::state_index(&metric.name, &metric.labels[0], states.iter().map(|(state, _)| *state));
+    let index = query::state_index(&metric.name, &metric.labels[0], states.iter().map(|(state, _)| *state));
     let mut labels = DEPLOYMENT.to_vec();
     if unit == Unit::RelayState {
         labels.push("instance");
-    } else {
-        // Before 0.11.0, a standby keeps reporting the status that it saw when it was last active.
-        index = format!(r#"({index} unless on ({RELAY}) postrider_ready{{reason="standby"}} == 1)"#);
     }
     let expression = format!("max by ({}) ({index}{})", labels.join(", "), query::join_selected_relays());
     Query { expression, legend: query::legend(&labels) }

@@ -10,14 +10,8 @@ const PACKAGES: [&str; 2] = ["@grafana/schema@13.2.3", "typescript@5.9.3"];
 
 /// Fetches the types, and compiles the dashboard with them.
 pub(super) fn check(dashboard: &Path) -> Result<()> {
-    let folder = std::env::temp_dir().join(format!("postrider-dashboard-{}", std::process::id()));
-    std::fs::create_dir_all(&folder).with_context(|| format!("create {}", folder.display()))?;
-    let checked = run(&folder, dashboard);
-    std::fs::remove_dir_all(&folder).with_context(|| format!("remove {}", folder.display()))?;
-    checked
-}
-
-fn run(folder: &Path, dashboard: &Path) -> Result<()> {
+    let temporary = tempfile::tempdir().context("create a folder")?;
+    let folder = temporary.path();
     std::fs::write(folder.join("schema.mjs"), SCRIPT).context("write the script")?;
     let mut npm = Command::new("npm");
     npm.args(["install", "--ignore-scripts", "--no-audit", "--no-fund", "--prefix", "."]).args(PACKAGES);

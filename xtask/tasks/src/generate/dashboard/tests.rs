@@ -122,12 +122,9 @@ mod extended {
 
     /// Runs `promtool VERB rules` on a file with this content. It must succeed.
     fn promtool(verb: &str, content: &str) -> String {
-        let name =
-            format!("postrider-dashboard-{}-{:?}.yml", std::process::id(), std::thread::current().id());
-        let path = std::env::temp_dir().join(name);
+        let path = tempfile::NamedTempFile::new().expect("create a file").into_temp_path();
         std::fs::write(&path, content).expect("write the rules");
         let checked = Command::new("promtool").args([verb, "rules"]).arg(&path).output();
-        std::fs::remove_file(&path).expect("remove the rules");
         let checked = checked.expect("start promtool: `cargo xtask install` installs it, with prometheus");
         let printed =
             String::from_utf8_lossy(&checked.stdout).into_owned() + &String::from_utf8_lossy(&checked.stderr);

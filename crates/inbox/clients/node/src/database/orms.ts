@@ -216,10 +216,16 @@ function isClient(transaction: Transaction): boolean {
     case 'prisma8':
       return members.invalidated === undefined;
     case 'drizzle':
-      return members.rollback === undefined;
+      return members.rollback === undefined && !isInTransaction(members.session?.client);
     default:
       return 'idleCount' in members || members.getTransactionStatus?.() === 'I';
   }
+}
+
+/** Whether the client below a Drizzle database has begun a transaction: one of pg, or the callback's of Postgres.js. */
+function isInTransaction(client: unknown): boolean {
+  const members = Object(client);
+  return members.getTransactionStatus?.() === 'T' || members.savepoint !== undefined;
 }
 
 /** Recognises a handler's connection and an ORM's transaction. A plain pg client stands for no transaction. */

@@ -1,5 +1,6 @@
 /** The library's own connections, for the option `databaseUrl`. */
 
+import type { Socket } from 'node:net';
 import { Client, type ClientBase, type ClientConfig, DatabaseError } from 'pg';
 import { describe } from '../model/errors';
 import { shuffled, within } from '../model/waiting';
@@ -84,15 +85,46 @@ export class Pool {
   }
 
   private async connectTo(host: ClientConfig, timeoutMs: number): Promise<Client> {
-    const { sessionAttrs, requiresChannelBinding } = this.target;
-    const client = new Client({ ...host, connectionTimeoutMillis: timeoutMs, keepAlive: true });
-    this.open.add(client);
-    client.on('error', () => {}); // The next query reports a lost connection.
+    const { sessionAttrs } = this.target;
+    const client = await this.logInPreferringTls(host, timeoutMs);
     try {
-      await Promise.all([requiresChannelBinding && channelIsBound(client), client.connect()]);
       if (sessionAttrs && (await within(timeoutMs, fetch(client, [ACCEPTABLE[sessionAttrs]]))) !== 'true') {
         throw new Error(`${client.host}:${client.port} does not match target_session_attrs=${sessionAttrs}`);
       }
+    } catch (error) {
+      this.destroy(client);
+      throw error;
+    }
+    return client;
+  }
+
+  /** Like libpq, this tries again without TLS if the server declines it, or if the handshake or the login fails. */
+  private async logInPreferringTls(host: ClientConfig, timeoutMs: number): Promise<Client> {
+    const end = performance.now() + timeoutMs;
+    const create = (config: ClientConfig, connectionTimeoutMillis: number) =>
+      new Client({ ...config, connectionTimeoutMillis, keepAlive: true });
+    const plain = create(host, timeoutMs);
+    if (!this.target.prefersTls || plain.host.startsWith('/')) return this.logIn(plain);
+    const encrypted = create({ ...host, ssl: { rejectUnauthorized: false } }, timeoutMs);
+    const socket = encrypted.connection.stream as Socket;
+    try {
+      return await this.logIn(encrypted);
+    } catch (withTls) {
+      const hasBegunTls = encrypted.connection.stream !== socket;
+      const remainingMs = Math.floor(end - performance.now());
+      const hasAnswered = hasBegunTls || socket.bytesRead > 0;
+      if (!hasAnswered || remainingMs <= 0) throw withTls;
+      return this.logIn(create(host, remainingMs)).catch((error) => {
+        throw hasBegunTls ? new Error(`${describe(withTls)}; without TLS: ${describe(error)}`) : error;
+      });
+    }
+  }
+
+  private async logIn(client: Client): Promise<Client> {
+    this.open.add(client);
+    client.on('error', () => {}); // The next query reports a lost connection.
+    try {
+      await Promise.all([this.target.requiresChannelBinding && channelIsBound(client), client.connect()]);
     } catch (error) {
       this.destroy(client);
       throw error;

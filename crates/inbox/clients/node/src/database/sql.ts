@@ -12,8 +12,12 @@ export interface Queryable {
 /**
  * Calls `work` in a new transaction, and commits unless it rejects. `work` takes the handler's second
  * argument and a way to run the library's SQL. Several calls can be in progress at once.
+ *
+ * The intersection lets an adapter be written inline. TypeScript postpones a generic call that returns a plain function
+ * type, and would check the handler before it knows `T`.
  */
-export type Database<T> = (work: (transaction: T, sql: Queryable) => Promise<void>) => Promise<unknown>;
+export type Database<T> = object &
+  ((work: (transaction: T, sql: Queryable) => Promise<void>) => Promise<unknown>);
 
 /** What the helpers accept as a transaction. */
 export const ACCEPTED =

@@ -4,7 +4,7 @@
  * A step is a savepoint on the handler's connection. Its rollback therefore undoes every statement since it began,
  * whoever has sent that, and a commit keeps whatever an unfinished step has sent. The attempt fails unless:
  *
- * - nothing else has written while a step was open that then rolled back, and
+ * - nothing else has sent a statement while a step was open that then rolled back, because even a query can write, and
  * - each late step, which is one that is still running when its handler returns, succeeds within a short time.
  */
 
@@ -16,16 +16,12 @@ import { sqlstate } from '../model/errors';
 const LIMIT_MS = 1000;
 const PAUSE_MS = 1;
 
-const LEADING_COMMENTS = /^(\s|\(|--.*|\/\*[\s\S]*?\*\/)*/;
-const QUERY = /^(select|show|with(?!.*\b(insert|update|delete|merge)\b))\b/is;
-const OWN_FUNCTION = /\bpostrider\.\w+\s*\(/i;
-
 export interface Step {
   readonly group: Steps;
   readonly parent?: Step;
   /** The promise that the handler got. */
   result?: Promise<unknown>;
-  /** A write from outside has followed its savepoint, so its rollback would undo that too. */
+  /** A statement from outside has followed its savepoint, so its rollback would undo that too. */
   isOverlapped?: boolean;
   isRolledBack?: boolean;
 }
@@ -71,7 +67,7 @@ export class Steps {
   }
 
   noteStatement(text: string): void {
-    if (!this.areOpen || isRead(text)) return;
+    if (!this.areOpen) return;
     // With pg, statements that were started before a step can still precede its savepoint.
     const sender = running.getStore();
     if (sender && /^savepoint sp\d+$/.test(text)) sender.isOverlapped = false;
@@ -145,11 +141,6 @@ export class Steps {
 export function inStep<T>(owner: Step | undefined, send: () => T): T {
   const isHidden = owner?.group.isOpen(owner) && !isWithin(running.getStore(), owner);
   return isHidden ? running.run(owner, send) : send();
-}
-
-/** Whether a statement is taken to write nothing. The library writes by selecting its own functions. */
-function isRead(text: string): boolean {
-  return QUERY.test(text.replace(LEADING_COMMENTS, '')) && !OWN_FUNCTION.test(text);
 }
 
 function isInsideRollback({ parent }: Step): boolean {

@@ -1,7 +1,7 @@
 /** Reads a database's URL as libpq does. */
 
 import { unescape as decode } from 'node:querystring';
-import type { ClientConfig } from 'pg';
+import { type ClientConfig, defaults } from 'pg';
 import { ignore, parsePort, refuse, type Supported, split, splitAddress } from '../model/url';
 
 export interface DatabaseTarget {
@@ -10,6 +10,8 @@ export interface DatabaseTarget {
   isBalanced?: boolean;
   requiresChannelBinding?: boolean;
   connectTimeoutMs?: number;
+  /** Nothing chooses a TLS mode, so libpq's default `prefer` applies. pg itself would never try TLS. */
+  prefersTls?: boolean;
   /** Explains a TLS error that libpq would not have had. */
   tlsHint?: string;
   warnings?: string[];
@@ -43,6 +45,9 @@ const PREFERENCES: Supported = {
 };
 
 const SSL_MODES = ['disable', 'allow', 'prefer', 'require', 'verify-ca', 'verify-full', 'no-verify'];
+
+/** Each of these makes pg choose a TLS mode. */
+const TLS_CHOICES = ['sslmode', 'ssl', 'sslrootcert', 'sslcert', 'sslkey', 'sslnegotiation'];
 
 const STRICT_TLS =
   'pg treats this sslmode as verify-full: set sslrootcert, or choose sslmode=no-verify or sslmode=disable';
@@ -91,6 +96,7 @@ export function parseDatabaseUrl(url: string): DatabaseTarget {
     isBalanced: query.get('load_balance_hosts')?.toLowerCase() === 'random',
     requiresChannelBinding: binding === 'require',
     connectTimeoutMs: seconds > 0 ? Math.min(seconds * 1000, 2 ** 31 - 1) : undefined,
+    prefersTls: !(TLS_CHOICES.some((name) => query.get(name)) || process.env.PGSSLMODE || defaults.ssl),
     tlsHint: isStricter && !query.has('uselibpqcompat') ? STRICT_TLS : undefined,
     warnings,
   };

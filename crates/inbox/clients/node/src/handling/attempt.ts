@@ -7,7 +7,7 @@ import { isAboutTheMessage, isConflict, isConnectionError, isTimeout } from '../
 import { RolledBackError, UnknownOutcomeError } from '../database/proof';
 import { lend } from '../database/revocable';
 import { Pipelined } from '../database/sql';
-import { describe, EarlyError, MismatchError, PoisonError, readable } from '../model/errors';
+import { describe, EarlyError, MismatchError, PoisonError, readable, sqlstate } from '../model/errors';
 import type { Delivered, Inbox, Outcome } from '../model/message';
 import type { Settings } from '../model/options';
 import { causedBy } from '../outbox/cause';
@@ -23,6 +23,7 @@ import {
   claimOf,
   claimStatement,
   positionOf,
+  SUPPORTED_INBOX,
   shouldProcess,
 } from './claims';
 import { Job } from './job';
@@ -43,12 +44,16 @@ const UNCLAIMED: Kind[] = ['stale', 'early', 'mismatch', 'invalid', 'contended']
 
 const CONTENDED = 'another transaction holds this message or its aggregate';
 
+const READ_ONLY_ROLE = "select current_setting('default_transaction_read_only')";
+
 /** For how long batches take turns after one of them had a conflict. */
 const TURNS_MS = 30_000;
 
 /** Safe for concurrent use, as long as each job has one caller at a time. */
 export class Attempt<T> {
   private turnsUntil = 0;
+  /** Whether the role's transactions are read-only by default, which a function cannot override. */
+  private hasReadOnlyRole = false;
 
   /** @param concurrent Whether other handlers may be running in this process. */
   constructor(
@@ -163,28 +168,18 @@ export class Attempt<T> {
     work: Work<T>,
     { takeTurn = false, timeoutMs = this.calls.timeoutMs },
   ): Promise<boolean> {
-    const { fallbacks } = this.calls;
-    const { readCommitted } = fallbacks;
     try {
       await this.calls.transact(async (transaction, watch) => {
         // An ORM needs a round trip for each statement of the setup.
-        record.oneCall = !(
-          watch.sql instanceof Pipelined ||
-          fallbacks.avoidOneCall ||
-          readCommitted ||
-          takeTurn
-        );
+        record.oneCall = !(watch.sql instanceof Pipelined || this.hasReadOnlyRole || takeTurn);
         const [source, statements] = record.oneCall
           ? [`postrider.inbox_guard(${watch.number}, ${timeoutMs})`, []]
           : [
               ANY_ISOLATION,
-              [
-                ...setup(watch, timeoutMs, 'handler', { readCommitted }),
-                ...(takeTurn ? [this.turn()] : []),
-                ...GUARD,
-              ],
+              [...setup(watch, timeoutMs, 'handler'), ...(takeTurn ? [this.turn()] : []), ...GUARD],
             ];
-        const verdict = await watch.fetchWithTicket(claimStatement(claim, source), statements);
+        const query = claimStatement(claim, `${source} ${SUPPORTED_INBOX}`);
+        const verdict = await watch.fetchWithTicket(query, statements);
         this.reporter.health?.clear('database');
         if (verdict === 'defer') throw DEFER;
         shouldProcess(verdict);
@@ -194,8 +189,10 @@ export class Attempt<T> {
       return true;
     } catch (error) {
       if (error === ROLLBACK) return false;
-      if (record.claimed.length > 0 || !(await fallbacks.adapt(error, record.oneCall, readCommitted)))
-        throw error;
+      if (record.claimed.length > 0 || !record.oneCall || sqlstate(error) !== '25006') throw error;
+      // A standby causes the same error, and another setup does not help there.
+      this.hasReadOnlyRole = (await this.calls.call([READ_ONLY_ROLE])) === 'on';
+      if (!this.hasReadOnlyRole) throw error;
     }
     return this.transact(job, claim, record, work, { takeTurn, timeoutMs });
   }

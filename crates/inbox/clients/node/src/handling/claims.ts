@@ -94,6 +94,12 @@ export function claimOf(inbox: Inbox, message: Message, inOrder = false): Claim 
 /** A source for `claimStatement` that allows the claim at every isolation level. */
 export const ANY_ISOLATION = "set_config('postrider.any_isolation', 'on', true)";
 
+/**
+ * Refuses an inbox before version 11, which added this function. The server resolves the name when it parses a
+ * statement, so nothing runs on such an inbox.
+ */
+export const SUPPORTED_INBOX = "where 'postrider.inbox_require_writable'::regproc is not null";
+
 /** Claims a message and returns the verdict. `from` prepares the transaction for that. */
 export function claimStatement(claim: Claim, from = ANY_ISOLATION): Statement {
   const { consumer, id, source, aggregate, seq, startAtOne, hash, taken } = claim;

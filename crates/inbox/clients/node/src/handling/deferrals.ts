@@ -4,7 +4,7 @@ import { interval, type Statement } from '../database/sql';
 import { describe } from '../model/errors';
 import type { Inbox } from '../model/message';
 import type { Calls } from '../watchdog/calls';
-import { aggregateOf, type Claim, positionOf, storable, usableId } from './claims';
+import { aggregateOf, type Claim, positionOf, SUPPORTED_INBOX, storable, usableId } from './claims';
 import { Job, type Taken } from './job';
 import { decodeMessage } from './properties';
 import type { Kind, Result } from './result';
@@ -20,7 +20,7 @@ const DEFER = `select postrider.inbox_defer($1::text, $2::text, decode($3::text,
 const TAKE = `select json_build_object('verdict', verdict, 'bookmark', bookmark, 'number', number::text,
     'attempt', attempt::text, 'source', source, 'id', message_id, 'aggregate', aggregate, 'seq', seq::text,
     'properties', encode(properties, 'base64'), 'body', encode(body, 'base64'))::text
-  from postrider.inbox_take($1::text, $2::text, $3::text::boolean, $4::text)`;
+  from postrider.inbox_take($1::text, $2::text, $3::text::boolean, $4::text) ${SUPPORTED_INBOX}`;
 
 const SETTLE = `select postrider.inbox_settle($1::text::bigint, $2::text::bigint, $3::text::interval, $4::text,
   $5::text)`;
@@ -85,8 +85,7 @@ export class Deferrals<T> extends Store<T> {
   }
 
   stranded(): Promise<string> {
-    const call = this.calls.call([STRANDED, [this.inbox.consumer, this.queue]]);
-    return this.calls.fallbacks.optional('inbox_stranded', call);
+    return this.calls.call([STRANDED, [this.inbox.consumer, this.queue]]);
   }
 
   /** Makes the messages that were deferred under the name of a partition belong to the queue itself. */

@@ -69,6 +69,10 @@ export class Runner<T> {
     } catch (error) {
       // The next call tries again, unless the function is missing or forbidden.
       this.checkedStranded = sqlstate(error).startsWith('42');
+      // Without `retryForMs`, the database need not have inbox_deferred.sql.
+      if (this.checkedStranded && this.deferrals) {
+        this.reporter.warn(`cannot look for stranded messages: ${describeOutage(error)}`);
+      }
     }
   }
 

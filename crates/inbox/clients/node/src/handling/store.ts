@@ -62,7 +62,7 @@ export abstract class Store<T> {
 
   /** Rejects unless the inbox is usable. Unlike a trial claim, this writes nothing. */
   async probe(): Promise<void> {
-    await this.calls.fallbacks.optional('inbox_cancel_attempt', this.cancelAttempt(randomUUID()));
+    await this.cancelAttempt(randomUUID());
   }
 
   private cancelAttempt(id: string): Promise<string> {
@@ -80,10 +80,7 @@ export abstract class Store<T> {
     if (!position) return;
     const values = [consumer, usableId(job.message), position.aggregate, position.seq, source ?? ''];
     try {
-      await this.calls.fallbacks.optional(
-        'inbox_set_baseline',
-        this.calls.call([SET_BASELINE, values], IMPATIENT),
-      );
+      await this.calls.call([SET_BASELINE, values], IMPATIENT);
     } catch (error) {
       if (!isAboutTheMessage(error)) throw error;
     }
@@ -129,14 +126,13 @@ export class Failures<T> extends Store<T> {
   }
 
   protected start({ consumer, id, source }: Claim, alone: boolean): Promise<string> {
-    const call = this.calls.call(
+    return this.calls.call(
       [
         `${START} from postrider.inbox_start_attempt($1::text, $2::text, ${this.attempts}, ${alone}, $3::text)`,
         [consumer, id, source],
       ],
       IMPATIENT,
     );
-    return this.calls.fallbacks.optional('inbox_start_attempt', call);
   }
 }
 

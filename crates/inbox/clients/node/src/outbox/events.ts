@@ -116,9 +116,7 @@ export async function cancelTimer(
 
 function forWriting(client: Transaction, call: string): Queryable {
   if (autocommits(client)) {
-    process.emitWarning(
-      `${call} was called outside a transaction, so it commits even if your other writes do not`,
-    );
+    throw new Error(`${call} must commit with your other writes: call it in a transaction`);
   }
   return asQueryable(client);
 }

@@ -1,5 +1,6 @@
 /** Whether a consumer loop is working, for the application's readiness probe. */
 
+import type { Log } from './log';
 import type { Metrics } from './metrics';
 
 /** Pass one to `consume`, which keeps it up to date. */
@@ -44,10 +45,13 @@ export class Health {
   private readonly problems = new Map<Problem, string>();
   /** Since when the database has been unusable without a break. */
   private unableSince?: number;
+  /** Whether a server has been unusable since the loop was last ready. */
+  private hadOutage = false;
 
   constructor(
     private readonly status: Status,
     private readonly metrics?: Metrics,
+    private readonly log?: Log,
   ) {
     if (!(status instanceof Status)) throw new TypeError('status must be the result of new Status()');
     this.set('starting', '');
@@ -76,5 +80,11 @@ export class Health {
     const current: Status = { ready: !first, reason, detail: (first && this.problems.get(first)) ?? '' };
     Object.assign(this.status, current);
     this.metrics?.setConnected(current.ready || reason === 'parking' || reason === 'full');
+    if (reason === 'database' || reason === 'broker') {
+      this.hadOutage = true;
+    } else if (this.hadOutage && current.ready) {
+      this.hadOutage = false;
+      this.log?.warn('reconnected, and ready to handle messages');
+    }
   }
 }

@@ -1,7 +1,6 @@
 /** The library's short transactions, and the proof of each commit that leads to an acknowledgement. */
 
 import { escapeLiteral } from 'pg';
-import { Fallbacks } from '../database/fallbacks';
 import { meaningOf, QUESTION, RolledBackError, UnknownOutcomeError } from '../database/proof';
 import type { Connection, Source } from '../database/source';
 import { nestedAdapters, ownAdapters, type Statement } from '../database/sql';
@@ -33,7 +32,6 @@ interface CallOptions {
 
 export class Calls<T> {
   readonly timeoutMs: number;
-  readonly fallbacks: Fallbacks;
   readonly watchdog: Watchdog<T>;
   readonly heartbeats: Heartbeats<T>;
 
@@ -44,11 +42,10 @@ export class Calls<T> {
     signal?: AbortSignal,
   ) {
     this.timeoutMs = Math.ceil(timeoutMs);
-    this.fallbacks = new Fallbacks(reporter, (statement) => this.call(statement));
     // A heartbeat would run inside the transaction that it is meant to observe.
     const beat = async () => (nestedAdapters.has(source) ? undefined : this.heartbeats.beat());
     this.watchdog = new Watchdog(source, this.timeoutMs, beat, reporter, signal);
-    this.heartbeats = new Heartbeats(this.watchdog, this.timeoutMs, this.fallbacks, reporter);
+    this.heartbeats = new Heartbeats(this.watchdog, this.timeoutMs, reporter);
   }
 
   /** If the work has fetched a ticket, this resolves only when the server has confirmed the commit. */

@@ -6,7 +6,6 @@
  */
 
 import { isConnectionError } from '../database/errors';
-import type { Fallbacks } from '../database/fallbacks';
 import { describe } from '../model/errors';
 import type { Log } from '../telemetry/log';
 import { untraced } from '../telemetry/tracing';
@@ -64,13 +63,10 @@ select (
     select count(case when pg_terminate_backend(pid) and is_frozen then 1 end)::text from doomed)
 from login`;
 
-const WITHOUT_HEARTBEAT = TERMINATE.replace('postrider.inbox_heartbeat(number)', 'generate_series(1, 0)');
-
 export class Heartbeats<T> {
   constructor(
     private readonly watchdog: Watchdog<T>,
     private readonly timeoutMs: number,
-    private readonly fallbacks: Fallbacks,
     private readonly log: Log,
   ) {}
 
@@ -84,8 +80,7 @@ export class Heartbeats<T> {
     const live = this.watchdog.live().map(({ number }) => number);
     const request = { live: live.length > 0 ? live : [0], abandoned: [...this.watchdog.abandoned] };
     try {
-      const frozen = await this.fallbacks.optional('inbox_heartbeat', this.call(TERMINATE, request));
-      if (!frozen) await this.call(WITHOUT_HEARTBEAT, request);
+      const frozen = await this.call(TERMINATE, request);
       if (Number(frozen) > 0) this.log.warn(`terminated ${frozen} database sessions of a frozen consumer`);
     } catch (error) {
       this.log.warn(`cannot check for frozen consumers: ${describe(error)}`);

@@ -8,10 +8,10 @@ export function setup(
   { number }: { number: number },
   timeoutMs: number,
   purpose: 'call' | 'handler',
-  { readCommitted = true, lockTimeoutMs = 0 } = {},
+  { lockTimeoutMs = 0 } = {},
 ): [string, string] {
   return [
-    `set transaction ${readCommitted ? 'isolation level read committed ' : ''}read write`,
+    `set transaction ${purpose === 'call' ? 'isolation level read committed ' : ''}read write`,
     `select set_config('statement_timeout', '${timeoutMs}', true) as a,
       set_config('lock_timeout', '${lockTimeoutMs}', true) as b,
       set_config('idle_in_transaction_session_timeout', '${purpose === 'call' ? '20s' : '0'}', true) as c,

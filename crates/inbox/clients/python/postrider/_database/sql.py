@@ -3,7 +3,6 @@
 import hashlib
 import json
 import math
-import warnings
 from collections.abc import Sequence
 from datetime import timedelta
 from typing import Any, NamedTuple
@@ -37,6 +36,10 @@ EXAMINE = "rollback to savepoint postrider_guard"
 
 #: A claim that selects from this is allowed at every isolation level.
 ANY_ISOLATION = "set_config('postrider.any_isolation', 'on', true)"
+
+#: Refuses an inbox before version 11, which added this function. The server resolves the name when it parses
+#: a statement, so nothing runs on such an inbox.
+SUPPORTED_INBOX = "where 'postrider.inbox_require_writable'::regproc is not null"
 
 #: Like the guard, the cursor exists only in the library's transaction, so this claim cannot commit by itself.
 CLAIM_NEXT = "fetch postrider_claims"
@@ -198,15 +201,9 @@ def autocommits(connection: Connection[Any] | AsyncConnection[Any]) -> bool:
     return connection.autocommit and connection.info.transaction_status == TransactionStatus.IDLE
 
 
-def require_transaction(autocommits: bool) -> None:
+def require_transaction(autocommits: bool, function: str) -> None:
     if autocommits:
-        raise RuntimeError("a claim must commit with the handler's work: call it in a transaction")
-
-
-def warn_outside_transaction(autocommits: bool, function: str) -> None:
-    if autocommits:
-        text = f"{function} was called outside a transaction, so it commits even if your other writes do not"
-        warnings.warn(text, RuntimeWarning, stacklevel=3)
+        raise RuntimeError(f"{function} must commit with your other writes: call it in a transaction")
 
 
 def require_no_transaction(connection: Connection[Any] | AsyncConnection[Any]) -> None:

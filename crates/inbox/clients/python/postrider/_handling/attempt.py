@@ -8,6 +8,7 @@ from uuid import uuid4
 from .._database import errors, sql
 from .._database.proof import RolledBackError, UnknownOutcomeError
 from .._model import EarlyError, Inbox, Limits, Message, MismatchError, PoisonError, describe, is_interruption
+from .._redaction import describe_failure
 from .._telemetry.log import log
 from .._watchdog.calls import LOCK_WAIT, Calls
 from .._watchdog.runtime import Runtime
@@ -42,6 +43,8 @@ class Attempt:
         self._reporter = reporter
         self._runtime = runtime
         self._turns_until = 0.0
+        #: Whether the role's transactions are read-only by default, which a function cannot override.
+        self._has_read_only_role = False
         #: Whether other handlers may be running in this process. Retries run beside even a single worker.
         self.concurrent = store.in_order
 
@@ -128,7 +131,7 @@ class Attempt:
                     case "database":
                         raise
                     case "batch":
-                        self._split(describe(error), errors.is_conflict(error))
+                        self._split(describe_failure(error), errors.is_conflict(error))
                     case "handler":
                         is_lost = errors.is_connection_error(error) and not isinstance(error, RolledBackError)
                         record.fail(first, error, "lost" if is_lost else "open")
@@ -166,21 +169,21 @@ class Attempt:
         limits: Limits | None = None,
     ) -> bool:
         """Claims a message in a new transaction and calls `work`. Returns whether it committed."""
-        calls, fallbacks = self._calls, self._calls.fallbacks
-        read_committed, limits = fallbacks.read_committed, limits or calls.limits
+        calls, limits = self._calls, limits or self._calls.limits
         try:
             async with calls.transaction() as watch:
                 # Such a driver needs a round trip for each statement of the setup.
                 record.one_call = getattr(watch.transaction, "_single_statements", False) and not (
-                    fallbacks.avoid_one_call or fallbacks.read_only_role or read_committed or take_turn
+                    self._has_read_only_role or take_turn
                 )
                 if record.one_call:
                     source, setup = sql.guard_call(limits, watch.number), []
                 else:
                     turn = [sql.take_turn(self._inbox)] if take_turn else []
                     source = sql.ANY_ISOLATION
-                    setup = sql.setup(limits, watch.number, read_committed) + turn + sql.GUARD
-                verdict = await watch.fetch_with_ticket(*sql.claim(arguments, source), setup)
+                    setup = sql.setup(limits, watch.number, read_committed=False) + turn + sql.GUARD
+                claim = sql.claim(arguments, f"{source} {sql.SUPPORTED_INBOX}")
+                verdict = await watch.fetch_with_ticket(*claim, setup)
                 self._reporter.database_works()
                 if verdict == "defer":
                     raise _BehindDeferredError
@@ -191,14 +194,11 @@ class Attempt:
         except RollbackError:
             return False
         except Exception as error:
-            if record.claimed:
+            if record.claimed or not record.one_call or errors.sqlstate(error) != "25006":
                 raise
-            if record.one_call and errors.sqlstate(error) == "25006":
-                # A standby causes the same error, and must not switch the fallback on.
-                fallbacks.read_only_role = await calls.call((_READ_ONLY_ROLE, ()))
-                if not fallbacks.read_only_role:
-                    raise
-            elif not fallbacks.adapt(error, record.one_call, read_committed):
+            # A standby causes the same error, and another setup does not help there.
+            self._has_read_only_role = await calls.call((_READ_ONLY_ROLE, ()))
+            if not self._has_read_only_role:
                 raise
         return await self._transact(job, arguments, record, work, take_turn, limits)
 

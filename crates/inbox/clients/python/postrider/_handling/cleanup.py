@@ -2,7 +2,8 @@
 
 from collections.abc import Callable
 
-from .._model import describe_failure, is_interruption
+from .._model import is_interruption
+from .._redaction import describe_failure
 from .._telemetry.log import log
 
 

@@ -5,7 +5,8 @@ from base64 import b64decode, b64encode
 from datetime import timedelta
 
 from .._database import sql
-from .._model import Inbox, Message, describe_failure, is_text
+from .._model import Inbox, Message, is_text
+from .._redaction import describe_failure
 from .._route import with_original_route
 from .._watchdog.calls import Calls
 from . import properties as stored_properties
@@ -20,7 +21,7 @@ _DEFER = (
 _TAKE = sql.Inline(
     "select json_build_array(verdict, bookmark, message_id, encode(properties, 'base64'),"
     " encode(body, 'base64'), number, attempt, source, aggregate, seq)::text"
-    " from postrider.inbox_take(%s, %s, %s, %s)"
+    f" from postrider.inbox_take(%s, %s, %s, %s) {sql.SUPPORTED_INBOX}"
 )
 _SETTLE = "select postrider.inbox_settle(%s, %s, make_interval(secs => %s), %s, %s)"
 

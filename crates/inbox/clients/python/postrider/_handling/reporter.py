@@ -8,6 +8,7 @@ from logging import DEBUG, ERROR, WARNING
 from .._database import errors, sql
 from .._model import Message, OnOutcome, asks_to_exit
 from .._outbox.cause import caused_by
+from .._redaction import redacted
 from .._telemetry import tracing
 from .._telemetry.log import log
 from .._telemetry.metrics import metrics_of
@@ -80,7 +81,7 @@ class Reporter:
             except BaseException as error:
                 if asks_to_exit(error):
                     raise
-                log.exception("on_outcome failed")
+                log.error("on_outcome failed", exc_info=redacted(error))
 
     def _update_status(self, job: Job) -> None:
         # Any job can show that an outage has ended. The other problems last until their own job continues.
@@ -156,4 +157,5 @@ def _log_message(
     if log.isEnabledFor(level):
         aggregate = sql.aggregate_text(message)
         suffix = "" if aggregate is None else f" (aggregate {aggregate})"
-        log.log(level, f"%s: {text}%s", message.id, *arguments, suffix, exc_info=error, stacklevel=2)
+        shown = None if error is None else redacted(error)
+        log.log(level, f"%s: {text}%s", message.id, *arguments, suffix, exc_info=shown, stacklevel=2)

@@ -31,7 +31,6 @@ class Startup:
         except Exception as error:
             if errors.is_connection_error(error):
                 self.has_looked = False
-            elif errors.sqlstate(error) != "42883":
+            elif self._queue is not None or errors.sqlstate(error) != "42883":
+                # Without `retry_for`, the database need not have inbox_deferred.sql.
                 log.warning("cannot look for stranded deferred messages: %s", errors.explain(error))
-            elif self._queue is not None:
-                log.warning("postrider.inbox_stranded is missing: run `postrider init --inbox`")

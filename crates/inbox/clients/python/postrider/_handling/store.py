@@ -49,8 +49,7 @@ class Store(ABC):
 
     async def probe(self) -> None:
         """Raises unless the inbox is usable. Unlike a trial claim, this writes nothing."""
-        with self._calls.fallbacks.optional("inbox_cancel_attempt"):
-            await self._calls.call(sql.cancel_attempt(self._inbox, Message(str(uuid4()), b"")))
+        await self._calls.call(sql.cancel_attempt(self._inbox, Message(str(uuid4()), b"")))
 
     async def set_baseline(self, job: Job) -> None:
         """Keeps the next number from becoming the aggregate's baseline, which would make this one stale."""
@@ -59,9 +58,8 @@ class Store(ABC):
             return
         ids = (job.message.id if is_text(job.message.id) else None, None)
         try:
-            with self._calls.fallbacks.optional("inbox_set_baseline"):
-                statements = [sql.set_baseline(self._inbox, it, aggregate, seq) for it in ids]
-                await self._calls.call(*statements, is_impatient=True)
+            statements = [sql.set_baseline(self._inbox, it, aggregate, seq) for it in ids]
+            await self._calls.call(*statements, is_impatient=True)
         except Exception as error:
             if not errors.is_unrepresentable(error):
                 raise
@@ -90,11 +88,8 @@ class Failures(Store):
         return Result("counted", attempts=int(attempts), first_failed_at=_time(since))
 
     async def _start(self, job: Job, claim: sql.Claim, alone: bool) -> str:
-        answer = ""
         statement = sql.start_attempt(self._inbox, job.message, self._calls.limits, alone)
-        with self._calls.fallbacks.optional("inbox_start_attempt"):
-            answer = str(await self._calls.call(statement, is_impatient=True))
-        return answer
+        return str(await self._calls.call(statement, is_impatient=True))
 
 
 def as_ascii(text: str) -> str:

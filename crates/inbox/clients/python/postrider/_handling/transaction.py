@@ -11,7 +11,8 @@ from psycopg import AsyncConnection, Connection
 
 from .._database import drivers, errors, sql
 from .._database.adapters import has_library_cleanup
-from .._model import Inbox, Message, PoisonError, asks_to_exit, describe_failure, detached, is_standard_exit
+from .._model import Inbox, Message, PoisonError, asks_to_exit, detached, is_standard_exit
+from .._redaction import describe_failure
 from .._watchdog.watch import Watch
 from .cleanup import HandlerError
 from .job import Job

@@ -4,6 +4,8 @@ import threading
 import time
 from typing import Literal, get_args
 
+from .log import log
+
 #: In the order in which they are reported if several apply.
 Reason = Literal["stopped", "database", "broker", "starting", "parking", "full"]
 
@@ -48,6 +50,8 @@ class Status:
         self._current: tuple[Reason | None, str] = _STARTING
         #: Since when the database has been unusable without a break.
         self._unable_since: float | None = None
+        #: Whether a server has been unusable since the loop was last ready.
+        self._had_outage = False
 
     def _unable_for(self) -> float:
         since = self._unable_since
@@ -72,3 +76,8 @@ class Status:
         self._current = problems[0] if problems else (None, "")
         if self._current[0] != "database":
             self._unable_since = None
+        if self._current[0] in ("database", "broker"):
+            self._had_outage = True
+        elif self._had_outage and self.ready:
+            self._had_outage = False
+            log.warning("reconnected, and ready to handle messages")

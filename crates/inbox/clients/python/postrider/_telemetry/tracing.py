@@ -3,7 +3,8 @@
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
-from .._model import Message, describe
+from .._model import Message
+from .._redaction import describe_redacted, redacted
 
 try:
     from opentelemetry import context, trace
@@ -75,7 +76,7 @@ def span(consumer: str, queue: str, message: Message) -> Iterator[None]:
             kind = type(error)
             module = "" if kind.__module__ == "builtins" else f"{kind.__module__}."
             current.set_attribute("error.type", module + kind.__qualname__)
-            current.set_status(trace.StatusCode.ERROR, f"{kind.__name__}: {describe(error)}")
+            current.set_status(trace.StatusCode.ERROR, f"{kind.__name__}: {describe_redacted(error)}")
             with suppress(Exception):  # This fails for an error whose `__str__` is broken.
-                current.record_exception(error)
+                current.record_exception(redacted(error))
             raise

@@ -7,7 +7,6 @@ from typing import Any
 
 from .._database import errors, sql
 from .._database.adapters import AsyncDatabase
-from .._database.fallbacks import Fallbacks
 from .._database.proof import QUESTION, UnknownOutcomeError
 from .._model import Limits
 from .._telemetry.status import Status
@@ -26,11 +25,8 @@ class Calls:
         self, database: AsyncDatabase, limits: Limits, runtime: Runtime, status: Callable[[], Status]
     ) -> None:
         self.limits = limits
-        self.fallbacks = Fallbacks()
         self.watchdog = Watchdog(database, limits, runtime, status, self._send_heartbeats)
-        self.heartbeats = Heartbeats(
-            self.watchdog, partial(self.call, is_heartbeat=True), self.fallbacks, runtime
-        )
+        self.heartbeats = Heartbeats(self.watchdog, partial(self.call, is_heartbeat=True), runtime)
         self._idle_timeout = runtime.idle_timeout
 
     @asynccontextmanager

@@ -10,7 +10,6 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 
 from .._database import drivers, errors, sql
-from .._database.fallbacks import Fallbacks
 from .._telemetry import tracing
 from .._telemetry.log import log
 from .judge import Seen
@@ -66,21 +65,17 @@ select (
     select count(case when pg_terminate_backend(pid) and is_frozen then 1 end)::text from doomed)
 from login"""
 
-_WITHOUT_HEARTBEAT = TERMINATE.replace("postrider.inbox_heartbeat(number)", "generate_series(1, 0)")
-
 
 class Heartbeats:
     def __init__(
         self,
         watchdog: Watchdog,
         send: Callable[[sql.Statement], Awaitable[object]],
-        fallbacks: Fallbacks,
         runtime: Runtime,
     ) -> None:
         """`send` runs a statement in a transaction of its own."""
         self._watchdog = watchdog
         self._send = send
-        self._fallbacks = fallbacks
         self._runtime = runtime
         #: Set while no heartbeat is using the database.
         self.idle = threading.Event()
@@ -100,10 +95,7 @@ class Heartbeats:
         live = [watch.number for watch in watchdog.live()]
         request = {"live": live or [0], "abandoned": list(watchdog.abandoned)}
         try:
-            ended = None
-            with self._fallbacks.optional("inbox_heartbeat"):
-                ended = await self._call(TERMINATE, request)
-            if (ended or await self._call(_WITHOUT_HEARTBEAT, request)) != "0":
+            if (ended := await self._call(TERMINATE, request)) != "0":
                 log.warning("terminated %s database sessions of a frozen consumer", ended)
         except Exception as error:
             log.warning("cannot check for frozen consumers: %s", errors.explain(error))

@@ -9,8 +9,9 @@ from psycopg import AsyncConnection
 
 from .._database import sql
 from .._database.routing import on_primary
-from .._model import Inbox, LeaseVerdict, Message, as_inbox, describe_failure
+from .._model import Inbox, LeaseVerdict, Message, as_inbox
 from .._outbox import events
+from .._redaction import describe_failure
 from ._database import as_psycopg, as_transaction, binding_cursor
 
 
@@ -34,14 +35,14 @@ async def emit(
     """
     statement = events.emit(aggregate_type, aggregate_id, event_type, payload, columns | {"due_at": due_at})
     transaction = as_transaction(connection)
-    sql.warn_outside_transaction(await transaction.autocommits(), "emit")
+    sql.require_transaction(await transaction.autocommits(), "emit")
     return UUID(await transaction.fetch(*statement))
 
 
 async def cancel(connection: Any, event_id: UUID | str) -> None:
     """Cancels a scheduled event in the caller's transaction. An unknown or delivered event is ignored."""
     statement, transaction = events.cancel(event_id), as_transaction(connection)
-    sql.warn_outside_transaction(await transaction.autocommits(), "cancel")
+    sql.require_transaction(await transaction.autocommits(), "cancel")
     await transaction.fetch(*statement)
 
 
@@ -64,7 +65,7 @@ async def schedule(
     named = columns | {"due_at": due_at, "name": name}
     statement = events.emit(aggregate_type, aggregate_id, event_type, payload, named, "schedule")
     transaction = as_transaction(connection)
-    sql.warn_outside_transaction(await transaction.autocommits(), "schedule")
+    sql.require_transaction(await transaction.autocommits(), "schedule")
     return UUID(await transaction.fetch(*statement))
 
 
@@ -76,7 +77,7 @@ async def cancel_timer(
         events.cancel_timer(aggregate_type, aggregate_id, name),
         as_transaction(connection),
     )
-    sql.warn_outside_transaction(await transaction.autocommits(), "cancel_timer")
+    sql.require_transaction(await transaction.autocommits(), "cancel_timer")
     await transaction.fetch(*statement)
 
 
@@ -86,7 +87,7 @@ async def claim(connection: Any, inbox: Inbox | str, message: Message) -> bool:
     Returns False if it was already handled. Raises `RejectedError` if it must not be acknowledged.
     """
     inbox, transaction = as_inbox(inbox), as_transaction(connection)
-    sql.require_transaction(await transaction.autocommits())
+    sql.require_transaction(await transaction.autocommits(), "claim")
     query, parameters = sql.claim(sql.claim_arguments(inbox, message))
     return sql.should_process(await transaction.fetch(on_primary(query), parameters))
 

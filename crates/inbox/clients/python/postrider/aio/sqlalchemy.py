@@ -18,6 +18,7 @@ from sqlalchemy.ext.asyncio import (
 from .. import sqlalchemy as blocking
 from .._database.adapters import library_cleanup, unexpected
 from .._database.cursors import ServerCursors
+from .._database.sqlalchemy_guards import guard_commits
 
 
 class Transaction:
@@ -61,7 +62,8 @@ class Transaction:
         lent = blocking._LentSession(session.sync_session, self._waiting)
         try:
             with self._callers.admitting_all(), blocking._current(registry, session):
-                yield session
+                with lent.guard.watching():
+                    yield session
                 await session.run_sync(lent.finish)
         finally:
             await session.run_sync(lent.take_back)
@@ -77,6 +79,7 @@ class Database:
             expected = "an AsyncEngine, or an async_sessionmaker or async_scoped_session that is bound to one"
             raise unexpected(expected, source)
         self._engine = engine
+        guard_commits(engine.sync_engine)
         blocking._leave_inherited_pool(engine.sync_engine)
 
     @asynccontextmanager

@@ -59,11 +59,8 @@ impl Startup {
         let row = self.connections.call("select postrider.inbox_stranded($1, $2)", parameters).await;
         match row.and_then(|row| row.try_get::<Option<String>>("inbox_stranded")) {
             Ok(Some(warning)) => tracing::warn!("{warning}"),
-            Err(error) if sqlstate(&*error) == UNDEFINED_FUNCTION => {
-                if queue.is_some() {
-                    tracing::warn!("postrider.inbox_stranded is missing: run `postrider init --inbox`");
-                }
-            }
+            // Without `retry_for`, the database need not have `inbox_deferred.sql`.
+            Err(error) if !self.defers && sqlstate(&*error) == UNDEFINED_FUNCTION => {}
             Ok(None) => {}
             Err(error) => {
                 // The next session asks again.

@@ -7,6 +7,7 @@ use tokio_postgres::types::Type;
 use crate::consumer::Settings;
 use crate::consumer::database::driver::Row;
 use crate::consumer::errors::BoxError;
+use crate::consumer::handling::claim::SUPPORTED_INBOX;
 use crate::consumer::watchdog::connections::Connections;
 use crate::consumer::watchdog::heartbeats::Heartbeats;
 use crate::inbox::{Inbox, Parameters};
@@ -46,7 +47,8 @@ impl Taker {
             (&alone, Type::BOOL),
             (&self.bookmark, Type::TEXT),
         ];
-        let row = loan.call("select * from postrider.inbox_take($1, $2, $3, $4)", parameters).await?;
+        let call = format!("select * from postrider.inbox_take($1, $2, $3, $4) {SUPPORTED_INBOX}");
+        let row = loan.call(&call, parameters).await?;
         self.bookmark = row.try_get("bookmark")?;
         if row.try_get::<&str>("verdict")? == "slow" {
             self.heartbeats.look_for_frozen(&mut loan).await;

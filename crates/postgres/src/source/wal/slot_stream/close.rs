@@ -67,11 +67,7 @@ impl SlotStream {
         preflight::record_checkpoint(&self.session.admin(), &self.session.target, &inspection, true).await?;
         self.session
             .admin()
-            .batch(
-                "record the drain",
-                Operation::Relay,
-                &relay_row::drained(&self.session.admin(), self.session.target.slot()),
-            )
+            .batch("record the drain", Operation::Relay, &relay_row::drained(self.session.target.slot()))
             .await?;
         Ok(facts.confirmed_flush_lsn)
     }

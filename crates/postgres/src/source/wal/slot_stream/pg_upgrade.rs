@@ -28,7 +28,7 @@ impl SlotStream {
         }
         let position = self.record_and_pass(None).await?;
         // The checkpoint is proven only now. Storing it lets `slot adopt` rule out a gap after the upgrade.
-        match inspection.mark.filter(|_| inspection.record.is_some_and(|record| record.marks)) {
+        match inspection.checkpoint {
             Some(checkpoint) => self.record_and_pass(Some(&checkpoint)).await,
             None => Some(position),
         }

@@ -30,7 +30,6 @@ use crate::connect::server_timeouts::LIMIT_IDLE_SESSION;
 use crate::connect::sqlstate::Operation;
 use crate::connect::wire::WireError;
 use crate::error::Error;
-use crate::preflight::schema_level::SchemaLevel;
 use crate::source::wal::reader::End;
 use crate::source::wal::receiver::Receiver;
 use crate::source::wal::streamed::StreamedTransactions;
@@ -63,7 +62,6 @@ pub enum Replaced {
     Declined(Obstacle),
 }
 
-#[doc(hidden)]
 impl SlotStream {
     /// Whether the error from [`Self::next`] only means that the stream must continue with [`Protocol::AtCommit`].
     pub fn needs_fallback(&self) -> bool {
@@ -155,7 +153,7 @@ impl Replacement {
         let replaced = timeout(REPLACEMENT_TIMEOUT, Box::pin(self.take_slot(finish_old))).await;
         match replaced.unwrap_or_else(|_| Err(Error::outage(WHAT, "no answer in time"))) {
             // The next session finds out whether the problem is fatal.
-            Err(Error::Stop(problem)) => Err(Error::Outage(problem.what)),
+            Err(Error::Stop(problem)) => Err(Error::Outage(problem.what.into())),
             result => result,
         }
     }
@@ -176,7 +174,6 @@ impl Replacement {
             Err(error) if is_server_full && error.is_too_many_connections() => None,
             login => Some(login?),
         };
-        let has_decisions = SchemaLevel::read(&admin).await? >= SchemaLevel::DECISIONS;
 
         let _rollback = RollbackOnDrop(&admin);
         self.lock_relay(&admin).await?;
@@ -188,11 +185,9 @@ impl Replacement {
             Walsender::start(connection, &self.target, self.start, self.protocol).await.map_err(failed)?;
         // The address may have led the new walsender to another server than the session's.
         self.lock_row_of(&admin, walsender.pid).await?;
-        if has_decisions {
-            let statement = include_str!("replace_walsender/continue_session.sql");
-            let (slot, old_pid) = (self.target.slot(), self.old_pid.to_string());
-            admin.execute_with(WHAT, Operation::Relay, statement, &[slot, &old_pid]).await?;
-        }
+        let statement = include_str!("replace_walsender/continue_session.sql");
+        let (slot, old_pid) = (self.target.slot(), self.old_pid.to_string());
+        admin.execute_with(WHAT, Operation::Relay, statement, &[slot, &old_pid]).await?;
         admin.end(WHAT, "commit").await?;
         Ok(walsender)
     }
@@ -280,7 +275,7 @@ impl Replacement {
 }
 
 fn failed(error: WireError) -> Error {
-    Error::outage(WHAT, error)
+    error.into_outage(WHAT)
 }
 
 /// Ends the transaction of a replacement that has failed or timed out, because other tasks may keep the connection open.

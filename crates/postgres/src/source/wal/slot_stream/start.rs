@@ -29,7 +29,6 @@ impl SlotStream {
     /// higher. `delivered` must come from `start_storing_positions`. Call `preflight::check` first.
     ///
     /// `report_every` is the interval of idle status updates. It is capped at a quarter of `wal_sender_timeout`.
-    #[doc(hidden)]
     pub async fn resume(
         admin: &Admin,
         target: &RelayTarget,
@@ -52,12 +51,12 @@ impl SlotStream {
             };
         let walsender = open(admin, target, start.unwrap_or_default(), protocol).await?;
         let receiver = Receiver::spawn(walsender, report_every, streamed);
-        let statement = relay_row::opened(admin, &inspection);
+        let statement = relay_row::opened(&inspection);
         admin.execute("record the start", Operation::Relay, &statement, target.slot()).await?;
         preflight::record_coverage(admin, target, &mut inspection, Mode::Stream).await?;
         let followed = followed_oids(inspection.coverage.as_ref());
         if protocol != Protocol::AtCommit && followed.iter().any(|oid| !outboxes.contains(oid)) {
-            return Err(Error::Outage(TABLES_CHANGED.to_owned()));
+            return Err(Error::Outage(TABLES_CHANGED.into()));
         }
         let mut stream = SlotStream {
             receiver,
@@ -118,6 +117,6 @@ async fn open(
     match timeout(admin.0.server.connect_timeout, opening).await {
         Ok(Ok(walsender)) => Ok(walsender),
         Ok(Err(error)) => Err(classify_error(admin, target, &error, None).await),
-        Err(_) => Err(Error::Outage("start the slot stream: no answer in time".to_owned())),
+        Err(_) => Err(Error::Outage("start the slot stream: no answer in time".into())),
     }
 }

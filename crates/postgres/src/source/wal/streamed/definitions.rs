@@ -42,9 +42,6 @@ pub enum Obstacle {
     /// A streamed logical message does not name its savepoint, so nothing shows whether it was rolled back.
     #[error("outbox.message_prefix is set")]
     LogicalMessages,
-    /// The first schemas do not record the tables' OIDs.
-    #[error("postrider init has not upgraded the schema")]
-    OldSchema,
     /// Tables join such a publication without a change to its rows.
     #[error("the publication is for all tables or for a schema")]
     OpenEnded,
@@ -88,7 +85,7 @@ impl Scope {
     /// Reads the definitions before a walsender starts, and fails if it must not stream.
     pub(super) async fn read_baseline(&self, admin: &Admin) -> Result<Definitions, Obstacle> {
         if self.outboxes.is_empty() {
-            return Err(Obstacle::OldSchema);
+            return Err(Obstacle::MissingTable);
         }
         let definitions = self.read(admin).await.map_err(|error| Obstacle::Unknown(error.to_string()))?;
         definitions.obstacle.clone().map_or(Ok(definitions), Err)

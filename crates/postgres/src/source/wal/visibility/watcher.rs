@@ -185,10 +185,9 @@ impl Snapshot {
         // A pooler can move a connection to another server, where the id of a lost commit would look finished.
         let row = row.filter(|row| started.is_none_or(|started| started == row.get::<_, &str>("started")));
         let row = row.ok_or_else(|| {
-            Error::Outage(format!(
-                "{} is no longer the server that the slot is streamed from",
-                admin.endpoint()
-            ))
+            Error::Outage(
+                format!("{} is no longer the server that the slot is streamed from", admin.endpoint()).into(),
+            )
         })?;
         Ok(Self {
             wal_end: Lsn(row.get::<_, PgLsn>("wal_end").into()),

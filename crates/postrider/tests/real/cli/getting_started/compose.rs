@@ -11,7 +11,7 @@ use anyhow::{Context as _, Result, ensure};
 use testenv::consumer::Queue;
 use testenv::process::{Account, WorkDir};
 use testenv::relay::Program;
-use testenv::{Pair, PostgresOptions, RabbitMqOptions};
+use testenv::{Pair, PostgresOptions, RabbitMqOptions, eventually};
 use yaml_rust2::{Yaml, YamlLoader};
 
 use super::{PAGE, Terminal, assignments};
@@ -159,6 +159,13 @@ mod extended {
         let mut relay = servers.up(&files).await?;
         let events = try_header(&servers).await?;
         servers.program(&files, "init")?.expect(&["replay", "--all", "--queue", "events"]).await?;
+        // By default, RabbitMQ 4 drops a message after 20 deliveries.
+        for _ in 0..25 {
+            eventually("the message to be in the queue", LIMIT, async || {
+                Ok(events.look().await?.then_some(()))
+            })
+            .await?;
+        }
         events.wait_take(LIMIT).await?;
         assert_eq!(relay.count_lines("WARN"), 0, "{}", relay.log_text());
         relay.expect_drain().await?;

@@ -30,7 +30,8 @@ const SUPPORTED: &[(&str, &str, &str)] = &[
     ("sslnegotiation", "postgres direct", "sslmode=require"),
     ("sslnegotiation", "direct", ""),
     ("sslrootcert", "root.crt other.crt", "sslmode=require"),
-    ("sslrootcert", "root.crt system", ""),
+    ("sslrootcert", "root.crt", "sslmode=prefer"),
+    ("sslrootcert", "system", ""),
     ("sslcrl", "empty.crl revoked.crl", "sslmode=verify-ca sslrootcert=root.crt"),
     ("sslcert", "app.crt", "dbname=by_certificate sslkey=app.key sslmode=require"),
     ("sslkey", "app.key v1.key", "dbname=by_certificate sslcert=app.crt sslmode=require"),
@@ -163,7 +164,7 @@ async fn precedence_default_files_and_url_forms_match_psql() -> Result<()> {
         );
     }
     // Unlike psql, Postrider does not follow a failed handshake with an unencrypted attempt.
-    let untrusted = fixture.postrider("sslrootcert=other.crt", "").await?;
+    let untrusted = fixture.postrider("sslmode=prefer sslrootcert=other.crt", "").await?;
     ensure!(untrusted.session.is_none() && untrusted.stderr.contains("sslmode=disable"), "{untrusted:?}");
     Ok(())
 }

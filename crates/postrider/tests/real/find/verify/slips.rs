@@ -9,7 +9,7 @@ use super::super::{emit, operator};
 use super::{consume, inbox, missing_ids, repair, wait_counts};
 use crate::support::{BINARY, LIMIT, Section, TestEnv, expect};
 
-const STRICT: &str = "verify --consumer billing --strict";
+const VERIFY: &str = "verify --consumer billing";
 
 /// The words of the first command in a section of `verify.md` that begins with `program`.
 fn manual_command(heading: &str, program: &str) -> Result<Vec<String>> {
@@ -27,13 +27,13 @@ async fn options_that_leave_out_received_events_or_all_events_are_pointed_out() 
     inbox.execute("select postrider.inbox_claim('billing', $1)", &[&placed]).await?;
     // An accepted loss does not show that the consumer receives such events.
     expect(&env.admin, &format!("inbox discard --consumer billing --remember --id {paid} --yes"), 0).await?;
-    let (_, remarks) = expect(&operator, &format!("{STRICT} --until now --bind order.placed"), 0).await?;
+    let (_, remarks) = expect(&operator, &format!("{VERIFY} --until now --bind order.placed"), 0).await?;
     assert!(!remarks.contains("leave out"), "{remarks}");
 
     let shipped = emit(&env, "1", "shipped", "").await?;
     inbox.execute("select postrider.inbox_claim('billing', $1)", &[&shipped]).await?;
     for options in ["--bind order.placed", "--type placed"] {
-        let (_, remarks) = expect(&operator, &format!("{STRICT} --until now {options}"), 0).await?;
+        let (_, remarks) = expect(&operator, &format!("{VERIFY} --until now {options}"), 0).await?;
         let example = format!("the options leave out, such as the message {shipped:?}");
         assert!(remarks.contains(&example) && remarks.contains("routing key \"order.shipped\""), "{remarks}");
     }
@@ -44,12 +44,10 @@ async fn options_that_leave_out_received_events_or_all_events_are_pointed_out() 
         "--since 1h --until 2h",
         "--since 9000-01-01 --until 9001-01-01",
     ] {
-        let (_, refusal) = expect(&operator, &format!("{STRICT} {period}"), 2).await?;
+        let (_, refusal) = expect(&operator, &format!("{VERIFY} {period}"), 2).await?;
         assert!(refusal.contains("the period is empty"), "{period}: {refusal}");
     }
-    let (page, _) = expect(&operator, "verify --consumer billing --since 3m", 0).await?;
-    assert!(page.contains("unproven (--strict would fail): the period is empty"), "{page}");
-    expect(&operator, &format!("{STRICT} --since 2d --until 1d"), 0).await.map(drop)
+    expect(&operator, &format!("{VERIFY} --since 2d --until 1d"), 0).await.map(drop)
 }
 
 #[tokio::test]
@@ -76,11 +74,11 @@ async fn the_fix_keeps_an_event_of_another_exchange_out_of_the_queue() -> Result
         expect(&operator, step, 0).await?;
     }
     consume(&env.queue, &inbox, &[&lost]).await?;
-    let (_, remarks) = expect(&operator, &format!("{STRICT} {args}"), 1).await?;
+    let (_, remarks) = expect(&operator, &format!("{VERIFY} {args}"), 1).await?;
     assert!(remarks.contains(&format!("missing events of the exchange {name:?}")), "{remarks}");
 
-    expect(&operator, &format!("{STRICT} {args} --exchange {own}"), 0).await?;
-    let (_, refusal) = expect(&operator, &format!("{STRICT} {args} --exchange mistyped"), 2).await?;
+    expect(&operator, &format!("{VERIFY} {args} --exchange {own}"), 0).await?;
+    let (_, refusal) = expect(&operator, &format!("{VERIFY} {args} --exchange mistyped"), 2).await?;
     assert!(refusal.contains("no selected row matches --exchange \"mistyped\""), "{refusal}");
     let args = format!("--queue {name} --bind # --exchange {name} --until now");
     let report = wait_counts(&operator, &args, [0, 0, 1, 0]).await?;
@@ -92,7 +90,7 @@ async fn the_fix_keeps_an_event_of_another_exchange_out_of_the_queue() -> Result
 #[tokio::test]
 async fn a_discarded_event_that_could_not_be_mapped_is_not_expected_on_any_route() -> Result<()> {
     let mut env = TestEnv::new("verify unmappable").await?;
-    let file = std::env::temp_dir().join(format!("{}.toml", env.name()));
+    let file = tempfile::NamedTempFile::new()?.into_temp_path();
     std::fs::write(&file, "[[route]]\nrabbitmq.routing_key = 'extra.{event_type}'")?;
     env.set("config", file.to_str().context("name the file")?);
     let (operator, inbox) = (operator(&env).await?, inbox(&env, &env.scope).await?);
@@ -101,9 +99,9 @@ async fn a_discarded_event_that_could_not_be_mapped_is_not_expected_on_any_route
     let id = emit(&env, "1", "placed", r#", headers => '{"nested": []}'"#).await?;
     env.wait_acknowledged().await?;
     expect(&operator, &format!("quarantine discard --id {id} --yes"), 0).await?;
-    expect(&operator, &format!("{STRICT} --until now --bind extra.*"), 0).await?;
+    expect(&operator, &format!("{VERIFY} --until now --bind extra.*"), 0).await?;
     relay.expect_drain().await?;
-    Ok(std::fs::remove_file(file)?)
+    Ok(())
 }
 
 /// The event times are local times in Los Angeles.
@@ -138,16 +136,16 @@ async fn a_mistyped_record_is_pointed_out_and_does_not_stop_the_job() -> Result<
     }
     // The number may be another sender's, but the UUID names its event under any source.
     assert_eq!(missing_ids(&wait_counts(&env.admin, "", [2, 0, 1, 0]).await?), ["2"]);
-    expect(&env.admin, STRICT, 1).await?;
+    expect(&env.admin, VERIFY, 1).await?;
     remember("--consumer billing --source shop --id 2", None).await?;
-    expect(&env.admin, STRICT, 0).await?;
+    expect(&env.admin, VERIFY, 0).await?;
 
     remember("--consumer billing --source shop --id order-2", Some("message ids look like \"1\"")).await?;
     remember("--consumer mail --source shop --id 2", Some("from another source")).await?;
     remember("--consumer new --source shop --id 2", Some("never seen the consumer")).await?;
     remember("--consumer new --source shop --id 1", Some("has not received any message")).await?;
     // A consumer that has only such records can still be verified.
-    expect(&env.admin, "verify --consumer new --strict --id 1 --id 2", 0).await?;
+    expect(&env.admin, "verify --consumer new --id 1 --id 2", 0).await?;
     relay.expect_drain().await
 }
 

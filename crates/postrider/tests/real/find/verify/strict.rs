@@ -1,4 +1,4 @@
-//! The losses that `verify --strict` must not let pass, and the ways back to a passing run.
+//! The losses that `verify` must not let pass, and the ways back to a passing run.
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
@@ -14,13 +14,12 @@ use crate::support::{LIMIT, TestEnv, command, expect};
 const OLD_INBOX: &str = "insert into postrider.inbox (consumer, message_id, status, completed_at)
     values ('billing', 'old', 'completed', now() - interval '25 days'), ('billing', 'new', 'completed', now())";
 
-/// Waits until `--strict` finds this many missing events, and unproven ones for these reasons.
-async fn wait_strict(program: &Program, args: &str, missing: u64, reasons: &[&str]) -> Result<Value> {
+/// Waits until `verify` finds this many missing events, and unproven ones for these reasons.
+async fn wait_report(program: &Program, args: &str, missing: u64, reasons: &[&str]) -> Result<Value> {
     let mut report = Value::Null;
     let waited =
         eventually(format!("verify {args} to report {missing} and {reasons:?}"), LIMIT, async || {
-            let output =
-                command(program, &format!("verify --consumer billing --strict --json {args}")).await?;
+            let output = command(program, &format!("verify --consumer billing --json {args}")).await?;
             report = serde_json::from_str(&output.stdout).with_context(|| output.to_string())?;
             ensure!(
                 output.code == Some(i32::from(report["missing"] != 0 || report["unproven"] != 0)),
@@ -36,7 +35,7 @@ async fn wait_strict(program: &Program, args: &str, missing: u64, reasons: &[&st
 }
 
 async fn expect_refusal(program: &Program, args: &str, why: &str) -> Result<()> {
-    let (printed, stderr) = expect(program, &format!("verify --strict {args}"), 2).await?;
+    let (printed, stderr) = expect(program, &format!("verify {args}"), 2).await?;
     ensure!(printed.is_empty() && stderr.contains(why), "{printed}{stderr}");
     Ok(())
 }
@@ -72,12 +71,12 @@ async fn a_table_without_an_event_time_is_judged_by_its_commit_times() -> Result
     env.wait_acknowledged().await?;
     env.queue.purge().await?;
 
-    let report = wait_strict(&env.admin, "--until now", 1, &["possibly older than the relay"]).await?;
+    let report = wait_report(&env.admin, "--until now", 1, &["possibly older than the relay"]).await?;
     assert_eq!(missing_ids(&report), [&lost]);
     repair(&env.admin, &report).await?;
     consume(&env.queue, &inbox, &[&lost]).await?;
     let set_up = env.text("select to_json(created_at) #>> '{}' from postrider.relay").await?;
-    assert_eq!(wait_strict(&env.admin, &format!("--since {set_up}"), 0, &[]).await?["handled"], 1);
+    assert_eq!(wait_report(&env.admin, &format!("--since {set_up}"), 0, &[]).await?["handled"], 1);
     relay.expect_drain().await
 }
 
@@ -101,11 +100,13 @@ async fn imported_failed_and_mistyped_events_do_not_pass_until_their_loss_is_acc
     claim(&inbox, &handled).await?;
     env.execute(&format!("select postrider.inbox_record_failure('billing', '{failed}', 'timeout')")).await?;
 
-    let report = wait_strict(&operator, "--since 1d --until now", 1, &["failed"]).await?;
+    let report = wait_report(&operator, "--since 1d --until now", 1, &["failed"]).await?;
     assert_eq!(missing_ids(&report), [&imported]);
-    let (page, remarks) =
-        expect(&operator, &format!("verify --consumer billing --id {failed} {NOW}"), 0).await?;
-    assert_eq!(page.lines().last(), Some("unproven (--strict would fail): 1 failed"), "{remarks}");
+    for flag in ["", "--strict"] {
+        let (page, remarks) =
+            expect(&operator, &format!("verify --consumer billing --id {failed} {NOW} {flag}"), 1).await?;
+        assert_eq!(page.lines().last(), Some("unproven: 1 failed"), "{remarks}");
+    }
     let (_, remarks) = expect(&operator, "verify --consumer billing", 1).await?;
     assert!(remarks.contains("leaves out 2 newer events"), "{remarks}");
 
@@ -126,14 +127,14 @@ async fn imported_failed_and_mistyped_events_do_not_pass_until_their_loss_is_acc
         .await?;
     expect_refusal(&operator, "--consumer biling", "(it knows \"billing\")").await?;
     // A consumer may have had no event of some kind, and may have another queue.
-    wait_strict(&operator, "--until now --bind order.* --bind refund.*", 1, &["failed"]).await?;
-    wait_strict(&operator, "--until now --bind order.paid", 0, &[]).await?;
-    wait_strict(&operator, "--until now --type placed", 1, &["failed"]).await?;
+    wait_report(&operator, "--until now --bind order.* --bind refund.*", 1, &["failed"]).await?;
+    wait_report(&operator, "--until now --bind order.paid", 0, &[]).await?;
+    wait_report(&operator, "--until now --type placed", 1, &["failed"]).await?;
 
     // Without --bind, the replay must not pass the bindings.
     let options = "--set prune.every_s=77";
     let report =
-        wait_strict(&operator, &format!("{NOW} {options} --queue {}", env.queue.name()), 1, &["failed"])
+        wait_report(&operator, &format!("{NOW} {options} --queue {}", env.queue.name()), 1, &["failed"])
             .await?;
     assert_eq!(
         report["next_steps"],
@@ -154,14 +155,14 @@ async fn imported_failed_and_mistyped_events_do_not_pass_until_their_loss_is_acc
         env.text("select count(*)::text from postrider.inbox where outcome = 'discarded'").await?,
         "2"
     );
-    assert_eq!(wait_strict(&operator, NOW, 0, &[]).await?["handled"], 3);
+    assert_eq!(wait_report(&operator, NOW, 0, &[]).await?["handled"], 3);
     env.execute("select postrider.inbox_begin('billing', 'leased')").await?;
     expect(&operator, &format!("{} --yes", remember("leased")), 1).await?;
 
     // A stopped relay will send what is written afterwards.
     relay.expect_drain().await?;
     emit(&env, "4", "placed", "").await?;
-    assert_eq!(wait_strict(&operator, NOW, 0, &[]).await?["waiting"], 1);
+    assert_eq!(wait_report(&operator, NOW, 0, &[]).await?["waiting"], 1);
     Ok(())
 }
 
@@ -180,13 +181,13 @@ async fn an_update_does_not_hide_a_lost_row_behind_the_filter() -> Result<()> {
     env.wait_acknowledged().await?;
     env.queue.purge().await?;
     claim(&inbox, "1").await?;
-    wait_strict(&env.admin, "--until now", 2, &[]).await?;
+    wait_report(&env.admin, "--until now", 2, &[]).await?;
 
     // A session reports its statistics when it ends.
     env.scope.connect().await?.batch_execute("update events set live = false where id < 3").await?;
     let (moved_in, moved_out) =
         ("possibly filtered before an update", "possibly filtered only since an update");
-    let report = wait_strict(&env.admin, "--until now", 0, &[moved_in, moved_out, moved_out]).await?;
+    let report = wait_report(&env.admin, "--until now", 0, &[moved_in, moved_out, moved_out]).await?;
     assert_eq!((&report["handled"], &report["unknown"]), (&json!(1), &json!(3)));
     relay.expect_drain().await
 }
@@ -214,7 +215,7 @@ async fn another_message_with_the_same_id_does_not_count() -> Result<()> {
         .await?;
     expect_refusal(&env.admin, "--consumer billing --source shp", "no message from the source").await?;
     let reasons = ["stopped as a mismatch", "with the id of an earlier message"];
-    let report = wait_strict(&env.admin, "--until now --source shop", 1, &reasons).await?;
+    let report = wait_report(&env.admin, "--until now --source shop", 1, &reasons).await?;
     assert_eq!((missing_ids(&report), &report["handled"]), (vec!["2"], &json!(1)));
 
     let discard = "inbox discard --consumer billing --yes";
@@ -222,7 +223,7 @@ async fn another_message_with_the_same_id_does_not_count() -> Result<()> {
     for selection in ["--number 1", "--remember --source shop --id 2", "--remember --source shop --id 4"] {
         expect(&env.admin, &format!("{discard} {selection}"), 0).await?;
     }
-    wait_strict(&env.admin, "--until now --source shop", 0, &[]).await?;
+    wait_report(&env.admin, "--until now --source shop", 0, &[]).await?;
     relay.expect_drain().await
 }
 
@@ -272,7 +273,7 @@ async fn the_fix_sends_only_the_missing_rows_of_tables_that_share_their_ids() ->
 }
 
 #[tokio::test]
-async fn an_event_that_is_probably_lost_is_named_without_strict() -> Result<()> {
+async fn an_event_that_is_probably_lost_is_named() -> Result<()> {
     let table =
         "create table a (id integer primary key, event_type text, payload json, occurred_at timestamptz)";
     let settings = [("outbox.table", "public.a"), ("outbox.ordered", "false")];
@@ -292,7 +293,7 @@ async fn an_event_that_is_probably_lost_is_named_without_strict() -> Result<()> 
     let (printed, _) = expect(&env.admin, "verify --consumer billing --json", 1).await?;
     assert_eq!(serde_json::from_str::<Value>(&printed)?["unproven_events"][0]["id"], "7", "{printed}");
     let (page, _) = expect(&env.admin, "verify --consumer billing", 1).await?;
-    assert!(page.lines().any(|line| line.starts_with("7\t")) && !page.contains("would fail"), "{page}");
+    assert!(page.lines().any(|line| line.starts_with("7\t")), "{page}");
     Ok(())
 }
 

@@ -160,7 +160,7 @@ async fn a_filtered_row_is_not_given_up_if_the_filter_is_removed_before_its_turn
     Ok(())
 }
 
-/// The database is put into the state in which each release leaves it: the first row was left out, the second is a stored timer.
+/// The records are given the form that each release has left: the first row was left out, the second is a stored timer.
 #[tokio::test]
 async fn marking_continues_on_the_records_of_earlier_releases() -> Result<()> {
     for skipped in ["null", "jsonb_path_query_array(skipped, '$[*] ? (!exists (@.marks))')"] {
@@ -175,18 +175,13 @@ async fn marking_continues_on_the_records_of_earlier_releases() -> Result<()> {
         }
         set_up(&env).await?;
         env.execute(&format!(
-            "update postrider.relay set skipped = {skipped};
-             drop table postrider.receipt; drop function postrider.issue_receipt cascade;
-             alter table postrider.quarantine drop row_key;
-             create or replace function postrider.schema_version() returns integer language sql as 'select 11'"
-        )).await?;
+            "update postrider.relay set skipped = {skipped}; update postrider.quarantine set row_key = null"
+        ))
+        .await?;
         env.set("outbox.only", "");
         let mut relay = env.start_relay().await?;
         env.execute("insert into events values (3)").await?;
         wait_ids(&env, "events where sent_at is not null", "3").await?;
-        expect(&env.admin, "init", 0).await?;
-        env.execute("insert into events values (4)").await?;
-        wait_ids(&env, "events where sent_at is not null", "3 4").await?;
         expect(&env.admin, "scheduled send --all", 0).await?;
         wait_ids(&env, "events where sent_at is null", "1").await?;
         relay.expect_drain().await?;

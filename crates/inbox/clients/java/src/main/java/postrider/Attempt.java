@@ -165,11 +165,10 @@ final class Attempt {
 
     /** Runs the statements of the prelude, the claim and the work in a transaction. Returns whether it committed. */
     private boolean transact(Claim claim, Progress progress, String prelude, Calls.Work work) throws Exception {
-        boolean wasReadCommitted = calls.fallbacks.readCommitted();
-        var setup = calls.setup(wasReadCommitted, 0) + prelude + Progress.GUARD;
+        var setup = calls.setup(false, 0) + prelude + Progress.GUARD;
         try {
             calls.transact((connection, watch) -> {
-                var verdict = calls.startWithTicket(connection, watch, setup, claim.query())[0];
+                var verdict = calls.startWithTicket(connection, watch, setup, claim.query().onSupportedInbox())[0];
                 reporter.databaseWorks();
                 progress.start(verdict);
                 work.run(connection, watch);
@@ -177,17 +176,13 @@ final class Attempt {
             return true;
         } catch (Rollback expected) {
             return false;
-        } catch (Exception error) {
-            if (!progress.verdicts.isEmpty() || !calls.fallbacks.adapt(error, wasReadCommitted)) {
-                throw error;
-            }
         }
-        return transact(claim, progress, prelude, work);
     }
 
     /** Deals with an error of a batch that costs no attempt. The jobs that it reached are now marked as tried. */
     private void split(Job job, Throwable error) {
-        LOG.log(Level.WARNING, "the batch with " + job + " failed, so its messages are handled singly: " + error);
+        LOG.log(Level.WARNING, "the batch with " + job + " failed, so its messages are handled singly: "
+                + Query.describe(error));
         if (Query.isConflict(error)) {
             // Concurrent batches that update the same rows would deadlock again and again.
             turnsUntil = System.nanoTime() + TURNS.toNanos();

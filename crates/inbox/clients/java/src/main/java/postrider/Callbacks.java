@@ -14,7 +14,8 @@ final class Callbacks {
         try {
             listener.run();
         } catch (Throwable error) {
-            System.getLogger("postrider").log(Level.ERROR, job + ": the " + name + " listener failed", readable(error));
+            System.getLogger("postrider").log(Level.ERROR, job + ": the " + name + " listener failed",
+                    Redaction.of(readable(error)));
         }
     }
 

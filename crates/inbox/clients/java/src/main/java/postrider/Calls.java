@@ -42,7 +42,6 @@ final class Calls {
     }
 
     final Transactions transactions;
-    final Fallbacks fallbacks = new Fallbacks();
     final Watchdog watchdog;
 
     private final Options options;

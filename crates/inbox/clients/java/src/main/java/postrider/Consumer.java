@@ -72,6 +72,7 @@ public final class Consumer {
         this.runner = processor.runner.forQueue(queue);
         this.health = runner.reporter.health;
         health.set(broker, "starting", "");
+        health.logReconnections();
     }
 
     /**

@@ -65,13 +65,14 @@ final class Deferrals extends Store {
         boolean defers = options.defers();
         var query = new Query("select postrider.inbox_stranded(?, ?)", inbox.consumer(), defers ? queue : null);
         try {
-            var row = defers ? calls.fallbacks.optional("inbox_stranded", () -> calls.call(query)) : calls.call(query);
-            if (row != null && row[0] != null) {
+            var row = calls.call(query);
+            if (row[0] != null) {
                 LOG.log(Level.WARNING, row[0]);
             }
         } catch (Exception error) {
             hasCheckedStranded.set(!Query.isDisconnection(error));
-            if (!Query.sqlState(error).equals("42883")) {
+            // Without retryFor, the database need not have inbox_deferred.sql.
+            if (defers || !Query.sqlState(error).equals("42883")) {
                 LOG.log(Level.WARNING, "cannot look for stranded messages: " + Outage.describe(error));
             }
         }
@@ -80,7 +81,7 @@ final class Deferrals extends Store {
     Take take(boolean alone) throws Exception {
         var row = calls.poll(new Query("select verdict, bookmark, number, attempt, source, message_id, aggregate,"
                 + " seq, encode(properties, 'base64'), encode(body, 'base64') from postrider.inbox_take(?, ?, ?, ?)",
-                inbox.consumer(), queue, alone, bookmark));
+                inbox.consumer(), queue, alone, bookmark).onSupportedInbox());
         bookmark = row[1];
         if (!row[0].equals("retry")) {
             return new Take(row[0], null);

@@ -34,6 +34,6 @@ final class Failures extends Store {
     String[] start(Claim claim, boolean alone) throws Exception {
         var query = new Query(START + " from postrider.inbox_start_attempt(?, ?, ?, ?, ?)",
                 inbox.consumer(), claim.id(), options.attempts, alone, inbox.source());
-        return calls.fallbacks.optional("inbox_start_attempt", () -> calls.call(query.withLockTimeout()));
+        return calls.call(query.withLockTimeout());
     }
 }

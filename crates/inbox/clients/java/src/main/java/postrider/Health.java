@@ -1,5 +1,6 @@
 package postrider;
 
+import java.lang.System.Logger.Level;
 import java.time.Duration;
 import java.util.Comparator;
 import java.util.HashMap;
@@ -23,6 +24,9 @@ final class Health {
     private Metrics metrics = Metrics.NONE;
     /** The {@link System#nanoTime} since which the reason has been {@code database} without a break, or null. */
     private Long unableSince;
+    private boolean logsReconnections;
+    /** Whether a server has been unusable since the consumer was last ready. */
+    private boolean hadOutage;
 
     Status status() {
         return status;
@@ -32,6 +36,11 @@ final class Health {
     synchronized void reportTo(Metrics target) {
         metrics = target;
         metrics.connected(status.ready());
+    }
+
+    /** Logs the end of each outage from now on, as a loop does. */
+    synchronized void logReconnections() {
+        logsReconnections = true;
     }
 
     synchronized void set(Object owner, String reason, String detail) {
@@ -67,5 +76,11 @@ final class Health {
             unableSince = System.nanoTime();
         }
         metrics.connected(status.ready());
+        if ("database".equals(status.reason()) || "broker".equals(status.reason())) {
+            hadOutage = logsReconnections;
+        } else if (hadOutage && status.ready()) {
+            hadOutage = false;
+            System.getLogger("postrider").log(Level.WARNING, "reconnected, and ready to handle messages");
+        }
     }
 }

@@ -71,11 +71,8 @@ final class Heartbeats {
         var request = Json.write(
                 Map.of("live", live.isEmpty() ? List.of(0) : live, "abandoned", List.copyOf(abandoned)));
         try {
-            var frozen = calls.fallbacks.optional("inbox_heartbeat",
-                    () -> calls.heartbeat(new Query(SessionQueries.TERMINATE, request)));
-            if (frozen == null) {
-                calls.heartbeat(new Query(SessionQueries.TERMINATE_ABANDONED, request));
-            } else if (!frozen[0].equals("0")) {
+            var frozen = calls.heartbeat(new Query(SessionQueries.TERMINATE, request));
+            if (!frozen[0].equals("0")) {
                 LOG.log(Level.WARNING, "terminated " + frozen[0] + " database sessions of a frozen consumer");
             }
         } catch (Exception error) {

@@ -68,7 +68,7 @@ final class Job {
     Verdict verdict() {
         return switch (result.kind()) {
             case REJECTED -> throw step.cause().asRejection(step.outcome());
-            case RETRYING, BLOCKED, STOPPED -> Verdict.DEFERRED;
+            case RETRYING, BLOCKED, STOPPED -> Verdict.IN_PROGRESS;
             default -> Verdict.parse(step.outcome());
         };
     }

@@ -1,6 +1,5 @@
 package postrider;
 
-import java.lang.System.Logger.Level;
 import java.sql.Connection;
 import java.sql.SQLException;
 import java.time.Duration;
@@ -128,8 +127,7 @@ public final class Outbox {
     private static void checkTransaction(String function, Connection database) throws SQLException {
         Query.requireOpen(database);
         if (database.getAutoCommit()) {
-            System.getLogger("postrider").log(Level.WARNING,
-                    function + " was called outside a transaction, so it commits even if your other writes do not");
+            throw new IllegalStateException(function + " must commit with your other writes: turn auto-commit off");
         }
     }
 }

@@ -1,11 +1,13 @@
 package postrider;
 
 import java.nio.charset.StandardCharsets;
+import java.lang.System.Logger.Level;
 import java.sql.SQLException;
 import java.time.Duration;
 import java.util.List;
 import java.util.Objects;
 import java.util.concurrent.TimeUnit;
+import java.util.concurrent.atomic.AtomicBoolean;
 import java.util.concurrent.locks.ReentrantReadWriteLock;
 import javax.sql.DataSource;
 
@@ -29,6 +31,7 @@ public final class Processor implements AutoCloseable {
     private final Turns turns = new Turns();
     /** Running calls share it, so that {@link #close} can wait for them. */
     private final ReentrantReadWriteLock inUse = new ReentrantReadWriteLock();
+    private final AtomicBoolean hasWarnedOfTurns = new AtomicBoolean();
     private boolean isConcurrent;
 
     /** Takes a postgres:// or jdbc:postgresql:// URL. */
@@ -118,8 +121,8 @@ public final class Processor implements AutoCloseable {
 
     /**
      * Returns when the message may be acknowledged. Waits for as long as the database is unusable, because a
-     * requeue would use up a delivery. With {@link #retryFor}, it returns {@link Verdict#DEFERRED} for a message that
-     * it has stored, and waits while the storage is full.
+     * requeue would use up a delivery. With {@link #retryFor}, it returns {@link Verdict#IN_PROGRESS} for a message
+     * that it has stored, and waits while the storage is full.
      *
      * @throws RejectedException if the message must be parked or dead-lettered
      */
@@ -130,8 +133,8 @@ public final class Processor implements AutoCloseable {
         try {
             if (isConcurrent && inUse.getReadLockCount() > 1) {
                 runner.attempt.hasWorkers = true;
-            } else if (!isConcurrent && turns.isTaken(turn)) {
-                runner.calls.fallbacks.warnOnce(TAKING_TURNS);
+            } else if (!isConcurrent && turns.isTaken(turn) && !hasWarnedOfTurns.getAndSet(true)) {
+                System.getLogger("postrider").log(Level.WARNING, TAKING_TURNS);
             }
             turns.await(turn);
             while (!job.isDone()) {

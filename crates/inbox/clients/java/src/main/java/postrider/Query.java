@@ -30,6 +30,14 @@ record Query(String sql, Object... parameters) {
         return new Query(statements + sql, all);
     }
 
+    /**
+     * The same query, which refuses an inbox before version 11. That version added the function. The server resolves
+     * the name when it parses the query, so nothing runs on such an inbox.
+     */
+    Query onSupportedInbox() {
+        return new Query(sql + " where 'postrider.inbox_require_writable'::regproc is not null", parameters);
+    }
+
     /** The same query, which waits only briefly for a lock, because a handler in another process may hold that. */
     Query withLockTimeout() {
         return new Query("set local lock_timeout = '3s'; " + sql, parameters);
@@ -130,10 +138,10 @@ record Query(String sql, Object... parameters) {
         return Stream.iterate(error, Objects::nonNull, Throwable::getCause).limit(20);
     }
 
-    /** The error's type and text, without NULs, which PostgreSQL cannot store. */
+    /** The error's type and text, without row data, and without NULs, which PostgreSQL cannot store. */
     static String describe(Throwable error) {
         var type = error.getClass().getName();
-        var text = error.getMessage();
+        var text = Redaction.message(error);
         return (text == null ? type : error instanceof RejectedException ? text : type + ": " + text)
                 .replace('\0', ' ');
     }

@@ -156,6 +156,7 @@ final class Reporter {
     }
 
     private static void logFailure(Level level, String what, Result failure) {
-        LOG.log(level, what + ": " + Objects.toString(failure.text(), "it cannot be handled"), failure.error());
+        LOG.log(level, what + ": " + Objects.toString(failure.text(), "it cannot be handled"),
+                Redaction.of(failure.error()));
     }
 }

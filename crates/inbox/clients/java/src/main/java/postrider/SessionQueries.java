@@ -50,9 +50,5 @@ final class SessionQueries {
             select count(case when pg_terminate_backend(pid) and is_frozen then 1 end)::text from doomed)
         from login""";
 
-    /** For an inbox that is too old for heartbeats. */
-    static final String TERMINATE_ABANDONED =
-            TERMINATE.replace("postrider.inbox_heartbeat(number)", "generate_series(1, 0)");
-
     private SessionQueries() {}
 }

@@ -109,6 +109,6 @@ final class SpringHooks implements TransactionSynchronization, PriorityOrdered {
 
     private static void logFailure(Throwable error) {
         System.getLogger("postrider").log(Level.ERROR, "a hook failed after its message was committed",
-                Callbacks.readable(error));
+                Redaction.of(Callbacks.readable(error)));
     }
 }

@@ -29,17 +29,17 @@ abstract class Store {
     /** Performs the step of storing, which also removes the note of the attempt. */
     abstract Result save(Job job) throws Exception;
 
-    /** Returns the columns of {@link #START} for a redelivery, or null if the inbox cannot note attempts. */
+    /** Returns the columns of {@link #START} for a redelivery. */
     abstract String[] start(Claim claim, boolean alone) throws Exception;
 
-    /** Throws if the inbox lacks a function for which there is no fallback. */
+    /** Throws if the inbox lacks a function that this store needs. */
     void check() throws Exception {}
 
     /** Makes the attempt count even if the process dies. Returns a result if the handler must not run. */
     final Optional<Result> noteStart(Job job, Claim claim, boolean alone) throws Exception {
         setBaseline(job);
         var row = start(claim, alone);
-        var verdict = row == null ? "" : row[3];
+        var verdict = row[3];
         job.noted = verdict.equals("start");
         return switch (verdict) {
             case "defer" -> Optional.of(new Result(Kind.BEHIND));
@@ -58,7 +58,7 @@ abstract class Store {
 
     /** Throws unless the inbox is usable. Unlike a trial claim, this writes nothing. */
     final void probe() throws Exception {
-        calls.fallbacks.optional("inbox_cancel_attempt", () -> calls.poll(cancelAttempt(UUID.randomUUID().toString())));
+        calls.poll(cancelAttempt(UUID.randomUUID().toString()));
     }
 
     /** Makes the message the next one of its aggregate, unless the aggregate has a baseline. */
@@ -70,7 +70,7 @@ abstract class Store {
         var query = new Query("select postrider.inbox_set_baseline(?, ?, ?, ?, ?)", inbox.consumer(),
                 job.message.hasValidId() ? job.message.id() : null, job.message.aggregate(), seq, inbox.source());
         try {
-            calls.fallbacks.optional("inbox_set_baseline", () -> calls.call(query.withLockTimeout()));
+            calls.call(query.withLockTimeout());
         } catch (Exception error) {
             if (!Query.isUnrepresentable(error)) {
                 throw error;

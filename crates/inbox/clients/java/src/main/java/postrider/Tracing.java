@@ -88,7 +88,7 @@ final class Tracing {
         private static void recordFailure(Span span, Throwable error) {
             span.setAttribute("error.type", error.getClass().getName());
             span.setStatus(StatusCode.ERROR, Query.describe(error));
-            span.recordException(error);
+            span.recordException(Redaction.of(error));
         }
 
         /** OpenTelemetry leaves out an attribute that is null. */

@@ -10,16 +10,13 @@ public enum Verdict {
     DUPLICATE,
     /** The aggregate is already past this sequence number. */
     STALE,
-    /** Another worker holds a lease on the message. From {@link Processor#process}, it means {@link #DEFERRED}. */
+    /**
+     * Another worker holds a lease on the message. From {@link Processor#process}, it means that a processor with
+     * {@link Processor#retryFor} has stored the message, which may now be acknowledged.
+     */
     IN_PROGRESS,
     /** A lease expired, so the side effect may or may not have happened. */
     RECONCILE;
-
-    /**
-     * A processor with {@link Processor#retryFor} has stored the message, which may now be acknowledged. This is
-     * another name for {@link #IN_PROGRESS}, because a new constant would break exhaustive switches.
-     */
-    public static final Verdict DEFERRED = IN_PROGRESS;
 
     /** Throws for the verdicts after which a message must not be acknowledged. */
     static Verdict parse(String verdict) {

@@ -14,7 +14,7 @@
  * <dd>Health, Metrics, Tracing, GlobalTelemetry, Outage
  * <dt>Database
  * <dd>Query, Transactions, SpringTransactions, SpringHooks, Pool, Hikari, Loan, Copies, Proof, CurrentCommit,
- * DatabaseUrl, UrlParts, Fallbacks
+ * DatabaseUrl, UrlParts, Redaction
  * <dt>Outbox
  * <dd>Outbox, EventChecks, Cause
  * <dt>Watchdog

@@ -81,7 +81,8 @@ class ApplicationTest {
             };
             var processor = processor(pool).onOutcome((message, outcome, duration) -> misbehave.run());
             onWorkers(1, () -> {
-                assertEquals(Verdict.DEFERRED, processor.process(message(1), (message, database) -> misbehave.run()));
+                assertEquals(Verdict.IN_PROGRESS,
+                        processor.process(message(1), (message, database) -> misbehave.run()));
                 assertEquals(Verdict.PROCESS,
                         processor.process(message(2), (message, database) -> Thread.currentThread().interrupt()));
                 assertFalse(Thread.interrupted());
@@ -92,7 +93,7 @@ class ApplicationTest {
     @Test
     void aProcessorPassesOnOnlyTheInterruptOfItsCaller() throws Exception {
         var processor = processor(pool);
-        assertEquals(Verdict.DEFERRED, processor.process(message(1),
+        assertEquals(Verdict.IN_PROGRESS, processor.process(message(1),
                 (message, database) -> raise(new ExecutionException(new InterruptedException()))));
         assertThrows(InterruptedException.class, () -> processor.process(message(2), (message, database) -> {
             Thread.currentThread().interrupt();

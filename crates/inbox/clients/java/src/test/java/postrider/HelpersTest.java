@@ -53,11 +53,21 @@ class HelpersTest {
     }
 
     @Test
+    void writingOutsideATransactionIsRefused() {
+        for (var call : List.<Executable>of(() -> Outbox.emit(db, "order", 42, "placed", "{}"),
+                () -> Outbox.schedule(db, "order", 42, "idle", "{}", Instant.now()),
+                () -> Outbox.cancel(db, "E-1"), () -> Outbox.cancelTimer(db, "order", 42, "idle"))) {
+            assertRefused(IllegalStateException.class, "turn auto-commit off", call);
+        }
+    }
+
+    @Test
     void emitTakesADueTimeAndCanBeCancelled() throws SQLException {
+        db.setAutoCommit(false);
         var id = Outbox.emit(db, "order", 42, "due", "{}", Instant.ofEpochSecond(5_000_000_000L));
         var dueAt = new Query("select extract(epoch from due_at)::bigint from postrider.outbox where id = ?", id);
         assertEquals("5000000000", dueAt.fetch(db)[0]);
-        db.setAutoCommit(false);
+        db.commit();
         Outbox.cancel(db, id);
         assertEquals("t", new Query("select pg_current_xact_id_if_assigned() is not null").fetch(db)[0]);
     }

@@ -90,13 +90,14 @@ class ProcessorTest {
     void aFailedMessageIsDeferredAndItsAggregateWaits() throws Exception {
         processor.retryFor(DAY).queue("orders");
         var seen = new ArrayList<String>();
-        assertEquals(Verdict.DEFERRED, processor.process(message("1", 1).withRedelivered(true), (message, database) -> {
+        var redelivered = message("1", 1).withRedelivered(true);
+        assertEquals(Verdict.IN_PROGRESS, processor.process(redelivered, (message, database) -> {
             seen.add(Driver.dump(message));
             message.headers().clear();
             message.body()[0] = 2;
             fail.handle(message, database);
         }));
-        assertEquals(Verdict.DEFERRED, processor.process(message("2", 2), succeed));
+        assertEquals(Verdict.IN_PROGRESS, processor.process(message("2", 2), succeed));
         assertEquals("1 orders retrying java.lang.IllegalStateException: down, 2 orders blocked",
                 stored("message_id, queue, state, last_error"));
         assertEquals(2, runDue((message, database) -> seen.add(Driver.dump(message))));
@@ -109,7 +110,7 @@ class ProcessorTest {
     @Test
     void anUnusableNumberOrMalformedPropertiesStopARetry() throws Exception {
         processor.retryFor(DAY);
-        assertEquals(Verdict.DEFERRED, processor.process(message("1", 0), succeed));
+        assertEquals(Verdict.IN_PROGRESS, processor.process(message("1", 0), succeed));
         new Query("select postrider.inbox_retry(number) from postrider.inbox_deferred where consumer = ?", name)
                 .fetch(db);
         new Query("select postrider.inbox_defer(?, '2', '', '[', '1 day')", name).fetch(db);
@@ -133,7 +134,7 @@ class ProcessorTest {
             Thread.sleep(10);
         }
         // The message is stored, or held and then handled directly.
-        assertTrue(Set.of(Verdict.DEFERRED, Verdict.PROCESS).contains(waiting.get()));
+        assertTrue(Set.of(Verdict.IN_PROGRESS, Verdict.PROCESS).contains(waiting.get()));
         runDue(succeed);
         assertEquals(List.of("1", "2"), handled);
     }
@@ -244,7 +245,9 @@ class ProcessorTest {
         processor.runner.advance(List.of(job("c", null), new Job(new Message("d", new byte[0]), null)), emit);
         processor.process(message("e", null), (message, database) ->
                 Outbox.schedule(database, name, "e", "sent", "{}", DAY, Map.of("correlation_id", "own")));
+        db.setAutoCommit(false);
         Outbox.emit(db, name, "outside", "sent", "{}");
+        db.setAutoCommit(true);
         var ids = new Query("select string_agg(concat_ws(' ', aggregate_id, correlation_id, causation_id), ', '"
                 + " order by aggregate_id) from postrider.outbox where aggregate_type = ?", name);
         assertEquals("a C-a a, b C-b b, c C-c c, d d, e own e, outside", ids.fetch(db)[0]);

@@ -1,0 +1,64 @@
+//! `postrider doctor`: checks whether a relay can run safely, and suggests a fix for each problem.
+
+mod addresses;
+mod certificates;
+mod clock;
+mod definitions;
+mod features;
+mod finding;
+mod fix;
+mod list;
+mod paused;
+mod postgres;
+mod queues;
+mod rabbitmq;
+mod routing;
+mod streaming;
+mod versions;
+
+use std::process::ExitCode;
+
+use super::status::local_relay_status;
+use super::{exit_code, reply_to};
+use crate::cli::Doctor;
+use finding::{Finding, Level, report};
+use list::Code;
+use postrider_service::config::{Config, build};
+use postrider_service::http;
+use postrider_service::output::{print, print_json};
+
+pub use list::findings_reference;
+
+/// Checks PostgreSQL, then RabbitMQ. Exits with 1 if any finding is an error.
+pub async fn doctor(config: &Config, args: Doctor) -> anyhow::Result<ExitCode> {
+    let mut destinations = routing::Destinations::new();
+    // No relay may answer at `http.listen`, because `doctor` also runs before the first start.
+    let (mut findings, relay) = tokio::join!(
+        Box::pin(postgres::check(config, &mut destinations)),
+        Box::pin(local_relay_status(config))
+    );
+    let usage =
+        rabbitmq::Usage { is_relay_ready: relay.as_ref().is_ok_and(|relay| relay.ready), destinations };
+    let broker = Box::pin(rabbitmq::check(config, &usage)).await;
+    let addresses = Box::pin(addresses::check(config)).await;
+    let paused = relay.ok().and_then(paused::check);
+    let token = http::check_token_file(config)
+        .err()
+        .map(|error| Finding::postgres(Code::Configuration, Level::Error, format!("failed to {error}"), ""));
+    let reply_to = reply_to::check(config).map(|what| {
+        Finding::broker(Code::Configuration, Level::Error, what, reply_to::WHY)
+            .fix("set message.reply_to to the name of a queue")
+    });
+    findings.extend(broker.into_iter().chain(addresses).chain(paused).chain(token).chain(reply_to));
+    if args.output.json {
+        print_json(&findings)?;
+    } else if args.fix {
+        let database = build::server(config).map(|server| server.database().to_owned());
+        let publication = postgres::exclusive_publication(config).await;
+        print(&fix::script(&findings, &database.unwrap_or_default(), publication.as_deref()))?;
+    } else {
+        print(&report(&findings))?;
+    }
+    let safe = findings.iter().all(|finding| finding.level != Level::Error);
+    Ok(exit_code(safe))
+}

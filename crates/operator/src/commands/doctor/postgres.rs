@@ -1,0 +1,281 @@
+//! Runs the PostgreSQL checks and converts their results to findings.
+
+use postrider_postgres::quarantine::{self, view};
+use postrider_postgres::{
+    self as postgres, Admin, Error, FatalProblem, FindingCode, Reason, RelayTarget, Severity, preflight,
+    setup,
+};
+use postrider_service::config::{Config, build};
+use postrider_service::metrics::Side;
+
+use super::finding::{Finding, Level};
+use super::list::Code;
+use super::routing::{self, Destinations};
+use super::{certificates, versions};
+use crate::commands::{column_types, connect, remap, row_selection, server};
+use crate::diagnosis::rehearsal::Workload;
+use crate::{diagnosis, queries};
+
+/// Checks the database and collects the `destinations` of its events. A connection failure is returned as a finding.
+pub(super) async fn check(config: &Config, destinations: &mut Destinations) -> Vec<Finding> {
+    let (server, target) = match server(config).and_then(|server| Ok((server, build::target(config)?))) {
+        Ok(settings) => settings,
+        Err(error) => return vec![error_finding(Code::Configuration, format!("failed to {error}"), "")],
+    };
+    let admin = match Admin::connect(&server).await {
+        Ok(admin) => admin,
+        Err(error) => return vec![from_login_error(error)],
+    };
+    let connected = format!("PostgreSQL {} answers at {}", admin.version(), admin.endpoint());
+    let mut findings = vec![Finding::passed(Side::Postgres, connected)];
+    findings.extend(versions::postgres(admin.version()));
+    match preflight::check_configuration(&admin, &target, preflight::Intent::SetUp).await {
+        Ok(problems) => findings.extend(warnings(Code::OtherRelay, problems)),
+        // The fixes of all further findings would change the other outbox's relay.
+        Err(Error::Stop(problem)) => {
+            findings.push(error_finding(Code::OtherRelay, problem.what, problem.why).fixes(problem.cure));
+            return findings;
+        }
+        Err(error) => findings.push(from_error(error)),
+    }
+    findings.extend(source_findings(&admin, &target, config).await);
+    let has_no_error = |findings: &[Finding]| findings.iter().all(|finding| finding.level != Level::Error);
+    if has_no_error(&findings) {
+        findings.extend(Box::pin(rehearse(&admin, &target, config)).await);
+    }
+    let can_deliver = has_no_error(&findings);
+    findings.extend(super::features::check_postgres(&admin, &target, config, can_deliver).await);
+    *destinations = routing::destinations(&admin, &target, config).await;
+    // A missing table or privilege has been reported above.
+    if let Ok(undelivered) = view::undelivered(&admin, target.slot()).await {
+        findings.extend(parked_events(&undelivered, config.quarantine.auto_retry));
+    }
+    findings.extend(column_type_findings(&admin, &target, config).await);
+    findings.extend(row_selection_findings(&admin, &target, config).await);
+    findings.extend(time_findings(&admin, &target, config).await);
+    findings.extend(access_findings(&admin, &target).await);
+    for finding in &mut findings {
+        config.recover.adapt_fix(&mut finding.cure);
+    }
+    findings
+}
+
+/// Checks what the relay reads from: the slot and the publication, or the polling triggers.
+async fn source_findings(admin: &Admin, target: &RelayTarget, config: &Config) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    let polls =
+        preflight::source(admin, target.slot()).await.is_ok_and(|source| source == postgres::Source::Polling);
+    if polls && let Err(problem) = build::check_polling(config) {
+        findings.push(error_finding(Code::Configuration, problem.what, problem.why).fixes(problem.cure));
+    }
+    let needed: Vec<&str> = target.columns.iter().map(String::as_str).collect();
+    match diagnosis::doctor(admin, target, &needed, config.recover.failover).await {
+        Ok(results) => {
+            if results.iter().all(|result| result.severity != Severity::Error) {
+                let (slot, publication) = (target.slot(), target.publication());
+                let what = if polls {
+                    format!("the polling triggers of {slot} are in place")
+                } else {
+                    format!("the slot {slot} and the publication {publication} are in place")
+                };
+                findings.push(Finding::passed(Side::Postgres, what));
+            }
+            findings.extend(results.into_iter().map(finding));
+        }
+        Err(error) => findings.push(from_error(error)),
+    }
+    // The cause of an error has been reported above.
+    let unread_slots = preflight::unread_slots(admin, target.slot()).await.unwrap_or_default();
+    findings.extend(warnings(Code::UnreadSlot, unread_slots));
+    if let Ok(inspection) = preflight::inspect(admin, target).await {
+        findings.extend(warnings(Code::UnreadTable, preflight::tables::warnings(&inspection, target)));
+        findings
+            .extend(warnings(Code::ServerFault, Vec::from_iter(preflight::known_server_fault(&inspection))));
+        findings.extend(super::streaming::check(admin, target, config, &inspection).await);
+    }
+    findings
+}
+
+/// Reports mapped columns whose types do not fit their use.
+async fn column_type_findings(admin: &Admin, target: &RelayTarget, config: &Config) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    for name in target.tables() {
+        // A missing table is reported by `source_findings`.
+        let Ok(table) = queries::describe_table(admin, name).await else { continue };
+        findings.extend(column_types::check(&config.outbox, name, &table).into_iter().map(|mismatch| {
+            let (level, why) = if mismatch.fails_every_event {
+                (Level::Error, "every event would be quarantined")
+            } else {
+                (Level::Warning, "the relay cannot use its values")
+            };
+            Finding::postgres(Code::ColumnType, level, mismatch.what, why).fix(mismatch.fix)
+        }));
+    }
+    findings
+}
+
+/// Checks the due times, the event times and the scheduled events.
+async fn time_findings(admin: &Admin, target: &RelayTarget, config: &Config) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    // The cause of an error is reported by `source_findings`.
+    let early = quarantine::check_due_times(admin, target, &config.outbox.due, true).await;
+    findings.extend(warnings(Code::EarlyEvents, early.unwrap_or_default()));
+    findings.extend(warnings(
+        Code::LocalTime,
+        preflight::check_event_times(admin, target).await.unwrap_or_default(),
+    ));
+    findings.extend(outdated_messages(admin, config).await.unwrap_or_default());
+    findings
+}
+
+/// Checks the functions that the relay would run, the owners, the sessions and logins, and the certificates.
+async fn access_findings(admin: &Admin, target: &RelayTarget) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    match preflight::untrusted_code(admin, target).await {
+        Ok(problems) => findings.extend(warnings(Code::UntrustedFunction, problems)),
+        Err(error) => findings.push(from_error(error)),
+    }
+    match setup::mixed_owners(admin).await {
+        Ok(problems) => findings.extend(warnings(Code::MixedOwners, problems)),
+        Err(error) => findings.push(from_error(error)),
+    }
+    match diagnosis::untracked_sessions(admin).await {
+        Ok(problem) => findings.extend(warnings(Code::UntrackedSessions, Vec::from_iter(problem))),
+        Err(error) => findings.push(from_error(error)),
+    }
+    findings.extend(foreign_logins(admin).await.unwrap_or_else(|error| Some(from_error(error))));
+    match admin.certificates().await {
+        Ok(chains) => findings.extend(certificates::check(Side::Postgres, &chains.server, &chains.client)),
+        Err(error) => findings.push(from_error(error)),
+    }
+    findings
+}
+
+/// Reports filters and status values that leave out rows which are probably meant to be sent.
+async fn row_selection_findings(admin: &Admin, target: &RelayTarget, config: &Config) -> Vec<Finding> {
+    if let Err(Error::Stop(problem)) = row_selection::check_types(admin, target).await {
+        return vec![error_finding(Code::ColumnType, problem.what, problem.why)];
+    }
+    let doubts = row_selection::doubts(admin, target, &config.outbox, false).await.into_iter();
+    doubts.map(|doubt| Finding::postgres(Code::Feature, Level::Warning, doubt.what, doubt.why)).collect()
+}
+
+fn warnings(code: Code, problems: Vec<FatalProblem>) -> impl Iterator<Item = Finding> {
+    problems.into_iter().map(move |FatalProblem { what, why, cure, .. }| {
+        Finding::postgres(code, Level::Warning, what, why).fixes(cure)
+    })
+}
+
+/// Reports pending events whose stored messages differ from what the configuration gives now. This fails if the role may not
+/// read the outbox, which delivery does not need.
+async fn outdated_messages(admin: &Admin, config: &Config) -> anyhow::Result<Option<Finding>> {
+    let slot = &config.postgres.slot;
+    let positions = queries::sample_pending(admin, slot).await?;
+    let mut outdated = 0;
+    for rebuilt in remap::rebuild(admin, config, &positions).await?.into_iter().flatten() {
+        outdated += u64::from(rebuilt.differs(admin, slot).await?);
+    }
+    let what = format!(
+        "scheduled events have another route or format than this configuration gives them ({outdated} of {} examined)",
+        positions.len()
+    );
+    let why = "the relay builds a message when it reads the event, and sends it unchanged when it is due";
+    let finding = Finding::postgres(Code::OutdatedMessages, Level::Warning, what, why);
+    Ok((outdated > 0).then(|| finding.fix("postrider scheduled remap --all")))
+}
+
+/// Reports the logins of other services. There is no fix to print, because only the administrator knows who must connect.
+async fn foreign_logins(admin: &Admin) -> Result<Option<Finding>, Error> {
+    let logins = diagnosis::foreign_logins(admin).await?.join(", ");
+    let what = format!("logins of other databases may connect to this one ({logins})");
+    let why = "all databases share Postrider's roles, so these logins can read and change this outbox or inbox; \
+               grant CONNECT on the database to its own logins, and revoke it from PUBLIC and from those roles";
+    Ok((!logins.is_empty()).then(|| Finding::postgres(Code::ForeignLogins, Level::Warning, what, why)))
+}
+
+/// Runs the relay's own statements and rolls them back.
+async fn rehearse(admin: &Admin, target: &RelayTarget, config: &Config) -> Vec<Finding> {
+    // Marking has one connection for the receipts and one for the marks.
+    let marks = config.outbox.marking().is_some();
+    let features = [config.prune.older_than.is_some(), marks, marks, config.canary.every.is_some()];
+    let workload = Workload {
+        spills: config.limits.spill_bytes > 0,
+        feature_connections: features.into_iter().filter(|is_enabled| *is_enabled).count(),
+    };
+    match Box::pin(diagnosis::rehearse_delivery(admin, target, workload)).await {
+        Ok(rehearsal) => {
+            rehearsal.failures.into_iter().map(from_error).chain(rehearsal.connections.map(finding)).collect()
+        }
+        Err(error) => vec![from_error(error)],
+    }
+}
+
+/// Returns the publication that `--fix` may alter. If it cannot be inspected, it is treated as shared.
+pub(super) async fn exclusive_publication(config: &Config) -> Option<String> {
+    let admin = connect(config).await.ok()?;
+    queries::exclusive_publication(&admin, &build::target(config).ok()?).await.ok()?
+}
+
+/// Reports quarantined events.
+fn parked_events(undelivered: &postgres::Undelivered, auto_retry: bool) -> Option<Finding> {
+    let counts: Vec<_> =
+        undelivered.reasons.iter().map(|(reason, events)| format!("{events} {reason}")).collect();
+    if undelivered.parked == 0 || counts.is_empty() {
+        return None;
+    }
+    let what = format!("events are quarantined: {}", counts.join(", "));
+    let why = if auto_retry {
+        "those with a failing route are resent once it works; the others wait for an operator"
+    } else {
+        "they stay quarantined after the cause is fixed, and so do later events of their aggregates; with \
+         quarantine.auto_retry = true, the relay resends them once their route works"
+    };
+    let finding =
+        Finding::postgres(Code::ParkedEvents, Level::Warning, what, why).fix("postrider quarantine list");
+    let retries = ["unrouted", "unconfirmed", "channel_closed"]
+        .into_iter()
+        .filter(|reason| undelivered.reasons.contains_key(*reason))
+        .map(|reason| format!("postrider quarantine retry --reason {reason}"));
+    Some(finding.fixes(retries))
+}
+
+fn finding(result: postgres::Finding) -> Finding {
+    let postgres::Finding { cause, severity, what, why, cure } = result;
+    let level = match severity {
+        Severity::Note => Level::Note,
+        Severity::Warning => Level::Warning,
+        Severity::Error => Level::Error,
+    };
+    Finding::postgres(cause.into(), level, what, why).fixes(cure)
+}
+
+/// Converts the failure of a step after the login. It has a specific code only if its cause is known.
+fn from_error(error: Error) -> Finding {
+    match error {
+        Error::Stop(problem) if problem.reason == Reason::Rights => {
+            let code = if problem.cure.is_empty() { Code::StepFailed } else { Code::MissingRight };
+            error_finding(code, problem.what, problem.why).fixes(problem.cure)
+        }
+        Error::Stop(_) => from_login_error(error),
+        Error::Standby { .. } | Error::Outage(_) => {
+            let (cause, fixes) = error.description_and_fix();
+            error_finding(Code::StepFailed, format!("failed to {cause}"), "").fixes(fixes)
+        }
+    }
+}
+
+fn from_login_error(error: Error) -> Finding {
+    match error {
+        Error::Stop(problem) => {
+            let FatalProblem { reason, what, why, cure } = *problem;
+            error_finding(FindingCode::Stop(reason).into(), what, why).fixes(cure)
+        }
+        Error::Standby { .. } | Error::Outage(_) => {
+            error_finding(Code::PostgresUnreachable, format!("failed to {error}"), "")
+        }
+    }
+}
+
+fn error_finding(code: Code, what: impl Into<String>, why: impl Into<String>) -> Finding {
+    Finding::postgres(code, Level::Error, what, why)
+}

@@ -1,0 +1,234 @@
+//! `postrider erase`: removes some events' data from the tables that can keep it, and stops the relays from sending them.
+
+use std::collections::BTreeMap;
+use std::process::ExitCode;
+use std::time::{Duration, Instant};
+
+use postrider_postgres::preflight::Intent;
+use postrider_postgres::{Admin, Error, Reason, RelayTarget, preflight};
+use postrider_service::config::{Config, build};
+use postrider_service::output::table::{count, escape, escape_or_dash};
+use postrider_service::output::{notice, print, print_json, suggest};
+use serde::Serialize;
+
+use super::unread::UnreadJson;
+use super::{connect_to_relay, failure, selection, unconfirmed};
+use crate::cli::Erase;
+use crate::queries;
+use crate::queries::erase::{
+    self, EventName, Scope, SelectedRows, SelectedTimers, StoredElsewhere, StoredRows,
+};
+use crate::queries::events::EventFilter;
+
+const QUARANTINE: &str = "postrider.quarantine";
+const TIMER: &str = "postrider.timer";
+
+/// The output of `--json`.
+#[derive(Default, Serialize)]
+struct ResultJson {
+    /// False without `--yes`, when the rows are only counted.
+    erased: bool,
+    /// The number of rows in each table.
+    rows: BTreeMap<String, u64>,
+    /// The stored events that were undelivered, and are now discarded.
+    discarded: u64,
+    /// The events that a relay has neither stored nor acknowledged, and drops unless it has sent them.
+    #[serde(flatten)]
+    unread: UnreadJson,
+    /// The latest of those events.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    unread_events: Vec<EventName>,
+    /// The relays that are not affected, because they read other tables.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    other_relays: Vec<String>,
+    /// The matching events that those relays store.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    stored_elsewhere: Vec<StoredElsewhere>,
+    /// The events that were at the broker, and that it has confirmed.
+    delivered: u64,
+    /// The relays that may still send some of the events.
+    behind: Vec<String>,
+    /// The relays that may still have copies in `postrider.captured` or `postrider.existing`.
+    copies: Vec<String>,
+    /// Whether the relays in `behind` ignore the erasure of events that they have not stored.
+    #[serde(skip)]
+    is_ignored: bool,
+}
+
+impl ResultJson {
+    /// Describes the rows that were counted or erased. A role without privileges on the timers can erase everything else.
+    fn of(selected: SelectedRows, stored: &StoredRows, timers: Result<u64, Error>) -> Result<Self, Error> {
+        let mut rows = selected.counts;
+        rows.insert(QUARANTINE.to_owned(), stored.rows);
+        for relay in &stored.unknown_relays {
+            notice(&format!(
+                "the stored events of the relay {relay} are included, because its tables are not recorded"
+            ));
+        }
+        if !stored.undelivered_types.is_empty() {
+            notice(&format!(
+                "the undelivered stored events have these types: {}",
+                escape(&stored.undelivered_types.join(", "))
+            ));
+        }
+        match timers {
+            Err(Error::Stop(problem)) if problem.reason == Reason::Rights => {
+                notice(&format!(
+                    "{TIMER} may keep a hash of the aggregate until its timers are due: {problem}"
+                ));
+            }
+            Ok(0) => {}
+            timers => _ = rows.insert(TIMER.to_owned(), timers?),
+        }
+        let unread = UnreadJson::with_notices(Ok(selected.unread));
+        Ok(Self { rows, unread, unread_events: selected.unread_names, ..Self::default() })
+    }
+}
+
+/// Runs `postrider erase`.
+pub async fn erase(config: &Config, args: &Erase) -> anyhow::Result<ExitCode> {
+    selection::check_aggregates(config, &args.aggregate)?;
+    let filter =
+        EventFilter { ids: args.id.clone(), aggregates: args.aggregate.clone(), ..EventFilter::default() };
+    let (admin, target) = (connect_to_relay(config, Intent::UseTables).await?, build::target(config)?);
+    preflight::require_set_up(&admin).await?;
+    let scope = Scope::read(&admin, &target).await?;
+    if !scope.others.is_empty() {
+        notice(&format!(
+            "these relays read other tables than outbox.table, and are not affected: {}",
+            scope.others.join(", ")
+        ));
+    }
+    for warning in Box::pin(scope.check_unlisted_tables(&admin, &target, &filter)).await? {
+        notice(&warning);
+    }
+    let mut rows = Box::pin(SelectedRows::new(&admin, &target, &scope, &filter)).await?;
+    let mut result = if args.yes {
+        Box::pin(erase_events(&admin, &target, &scope, &filter, rows, Duration::from_secs(args.wait))).await?
+    } else {
+        rows.count(&admin).await?;
+        let stored = erase::count_stored(&admin, &scope, &filter).await?;
+        let timers = SelectedTimers::new(&admin, &target, &filter, &rows).await?.count(&admin).await;
+        ResultJson { discarded: stored.undelivered, ..ResultJson::of(rows, &stored, timers)? }
+    };
+    result.stored_elsewhere = erase::stored_elsewhere(&admin, &scope, &filter).await?;
+    result.other_relays = scope.others;
+    if args.output.json {
+        print_json(&result)?;
+    } else {
+        print_counts(&result)?;
+    }
+    result.stored_elsewhere.iter().for_each(warn_about_other_relay);
+    if result.unread.events + result.discarded > 0 {
+        notice(
+            "if consumers need one of the unsent events, such as the announcement of a deletion, emit it again after the erasure",
+        );
+    }
+    for relay in result.copies.iter().filter(|relay| !result.behind.contains(relay)) {
+        notice(&format!(
+            "the relay {relay} has not caught up; it does not send the erased events, and deletes its copies when it reaches them"
+        ));
+    }
+    let behind = result.behind.join(" and the relay ");
+    Ok(if !args.yes {
+        unconfirmed(
+            "erased events cannot be delivered, replayed or recovered; nothing was erased, add --yes to confirm",
+        )
+    } else if behind.is_empty() {
+        ExitCode::SUCCESS
+    } else if result.is_ignored {
+        failure(&format!(
+            "the relay {behind} has not caught up, so it may still publish or store some of these events; repeat the command \
+             when it has (see postrider status)"
+        ))
+    } else {
+        failure(&format!(
+            "the relay {behind} has not confirmed the erasure within {} s, so an event may still be at the broker; see \
+             postrider status, and repeat the command",
+            args.wait
+        ))
+    })
+}
+
+/// Erases the events in the order in which they move, so that none can pass from a later step's place to an earlier one's.
+async fn erase_events(
+    admin: &Admin,
+    target: &RelayTarget,
+    scope: &Scope,
+    filter: &EventFilter,
+    mut rows: SelectedRows,
+    wait: Duration,
+) -> anyhow::Result<ResultJson> {
+    // The outbox is first, so that no backfill or replay copies a row afterwards.
+    rows.delete(admin).await?;
+    let erasure = erase::erase_unstored(admin, scope, filter).await?;
+    if erasure.withdrawal.is_some() {
+        // The relays also drop an event that was written between those steps, and its row would look delivered.
+        rows.delete(admin).await?;
+    }
+    let behind = queries::wait_for_backlogs(admin, erasure.ignored_by, wait).await?;
+    // A timer that is set after the next step stays pending, and must keep its record.
+    let timers = SelectedTimers::new(admin, target, filter, &rows).await?;
+    let (stored, withdrawal) = erase::erase_stored(admin, scope, filter).await?;
+    let counts = ResultJson::of(rows, &stored, timers.erase(admin).await)?;
+    let mut result = ResultJson { erased: true, is_ignored: !behind.is_empty(), behind, ..counts };
+
+    let deadline = Instant::now() + wait;
+    for withdrawal in erasure.withdrawal.into_iter().chain([withdrawal]) {
+        if result.behind.is_empty() {
+            result.behind =
+                withdrawal.wait(admin, deadline.saturating_duration_since(Instant::now())).await?;
+        }
+    }
+    [result.discarded, result.delivered] = erase::erasure_outcome(admin, withdrawal).await?;
+    if let Some(unstored) = erasure.withdrawal {
+        result.delivered += erase::erasure_outcome(admin, unstored).await?[1];
+        result.copies = erase::relays_with_copies(admin, scope, unstored).await?;
+    }
+    Ok(result)
+}
+
+fn warn_about_other_relay(StoredElsewhere { relay, rows, undelivered, ids }: &StoredElsewhere) {
+    let more = if *rows > ids.len() as u64 { "; then repeat this command to see the rest" } else { "" };
+    notice(&format!(
+        "not erased: the relay {relay} still stores {}, and may send {undelivered} of them. They belong to another outbox \
+         unless that relay once read one of these tables. If it did, run this with its configuration: {}{more}",
+        count(*rows, "matching event"),
+        suggest::erase(ids)
+    ));
+}
+
+fn print_counts(result: &ResultJson) -> anyhow::Result<()> {
+    let (erased, discarded) =
+        if result.erased { ("erased", "discarded") } else { ("would erase", "would discard") };
+    for (table, rows) in &result.rows {
+        print(&format!("{}: {erased} {}\n", escape(table), count(*rows, "row")))?;
+    }
+    if result.discarded > 0 {
+        print(&format!("{discarded} {}\n", count(result.discarded, "undelivered event")))?;
+    }
+    if result.unread.events > 0 {
+        let dropped = if result.erased { "dropped" } else { "would drop" };
+        print(&format!(
+            "{dropped} {} that a relay may not have sent:\n",
+            count(result.unread.events, "event")
+        ))?;
+        for EventName { id, event_type } in &result.unread_events {
+            print(&format!(
+                "  {} {}\n",
+                escape_or_dash(id.as_deref()),
+                escape_or_dash(event_type.as_deref())
+            ))?;
+        }
+        if let unnamed @ 1.. = result.unread.events - result.unread_events.len() as u64 {
+            print(&format!("  and {}\n", count(unnamed, "earlier event")))?;
+        }
+    }
+    if result.delivered > 0 {
+        print(&format!(
+            "delivered before the erasure could stop it: {}\n",
+            count(result.delivered, "event")
+        ))?;
+    }
+    Ok(())
+}

@@ -1,0 +1,121 @@
+//! `postrider inbox show`, `retry`, `discard` and `prune` for the rows of the inbox table.
+
+use std::process::ExitCode;
+
+use anyhow::bail;
+use postrider_postgres::prune::prune_inbox;
+use postrider_postgres::{Admin, Prunable, prune};
+use postrider_service::output::progress::Progress;
+use postrider_service::output::table::{count, escape, escape_or_dash, or_dash, properties};
+use postrider_service::output::{notice, print, print_json};
+
+use crate::commands::unconfirmed;
+use crate::queries;
+use crate::queries::inbox_rows::{InboxRecord, InboxRow};
+
+pub(super) fn show(record: &InboxRecord, payload: bool, json: bool) -> anyhow::Result<ExitCode> {
+    if payload {
+        notice("the message is not deferred, so its payload is not stored");
+    }
+    if json {
+        return print_json(record);
+    }
+    print(&format_record(record))?;
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Resets the attempts of a failed or unreconciled message.
+pub(super) async fn retry(admin: &Admin, row: &InboxRow) -> anyhow::Result<ExitCode> {
+    if !queries::inbox_retry(admin, &row.consumer, &row.source, &row.message_id).await? {
+        bail!("find a failed or unreconciled message with this id: see `postrider inbox list`");
+    }
+    print("the message will be processed on its next delivery\n")?;
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Deletes the row of a failed or unreconciled message.
+pub(super) async fn discard(admin: &Admin, record: &InboxRecord, yes: bool) -> anyhow::Result<ExitCode> {
+    let row = &record.row;
+    match row.status.as_str() {
+        "completed" => bail!(
+            "discard a completed row: it protects from duplicates; use `postrider inbox prune` to delete \
+             old rows"
+        ),
+        "processing" => bail!(
+            "discard a message that a worker has leased until {}: try again after the lease expires or the \
+             attempt fails",
+            or_dash(record.lease_until.as_deref())
+        ),
+        _ => {}
+    }
+    if !yes {
+        let lost = match row.status.as_str() {
+            "reconcile" => "the record that its external effect may already have happened",
+            _ => "its failure history",
+        };
+        return Ok(unconfirmed(&format!(
+            "the row of message {} of consumer {} ({}, {}, last error: {}) would be \
+             lost, including {lost}; a later delivery would count as new; nothing was deleted, add --yes \
+             to confirm",
+            escape(&row.message_id),
+            escape(&row.consumer),
+            row.status,
+            count(row.attempts.try_into().unwrap_or_default(), "attempt"),
+            escape_or_dash(row.last_error.as_deref())
+        )));
+    }
+    if !queries::inbox_discard(admin, &row.consumer, &row.source, &row.message_id).await? {
+        bail!("discard the row: it changed concurrently; see `postrider inbox show`");
+    }
+    print(&format!("deleted the row of {}\n", escape(&row.message_id)))?;
+    Ok(ExitCode::SUCCESS)
+}
+
+pub(crate) async fn prune(
+    admin: &Admin,
+    rows: &Prunable,
+    dry_run: bool,
+    yes: bool,
+) -> anyhow::Result<ExitCode> {
+    let kind = if rows.failed { "failed row" } else { "completed row" };
+    if dry_run {
+        print(&format!("would delete {}\n", count(prune::inbox_prunable(admin, rows).await?, kind)))?;
+        return Ok(ExitCode::SUCCESS);
+    }
+    if !yes {
+        let lost = if rows.failed {
+            "deleting a failed row resets the message's attempt count"
+        } else {
+            "after its row is deleted, a redelivered message is processed again"
+        };
+        return Ok(unconfirmed(&format!(
+            "{lost}; nothing was deleted: use --dry-run to count the rows, or --yes to confirm"
+        )));
+    }
+    // Counting the rows first would need privileges on the table, which a consumer's role lacks.
+    let mut progress = Progress::without_total("rows deleted");
+    let total = prune_inbox(admin, rows, &mut |deleted| progress.set_done(deleted)).await?;
+    drop(progress);
+    print(&format!("deleted {}\n", count(total, kind)))?;
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Formats a record with one field per line.
+fn format_record(InboxRecord { row, content_sha256, lease_until, fence }: &InboxRecord) -> String {
+    let lines = [
+        ("consumer", escape(&row.consumer)),
+        ("source", escape(&row.source)),
+        ("id", escape(&row.message_id)),
+        ("status", row.status.clone()),
+        ("attempts", row.attempts.to_string()),
+        ("received", row.received_at.clone()),
+        ("completed", escape_or_dash(row.completed_at.as_deref())),
+        ("content sha256", escape_or_dash(content_sha256.as_deref())),
+        ("lease owner", escape_or_dash(row.lease_owner.as_deref())),
+        ("lease until", escape_or_dash(lease_until.as_deref())),
+        ("fence", fence.to_string()),
+        ("outcome", escape_or_dash(row.outcome.as_deref())),
+        ("last error", escape_or_dash(row.last_error.as_deref())),
+    ];
+    properties(&lines)
+}

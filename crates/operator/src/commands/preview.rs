@@ -1,0 +1,188 @@
+//! `postrider preview`: maps recent outbox rows with the relay's own mapper and prints the messages. It needs no
+//! slot and does not connect to RabbitMQ.
+
+use std::collections::BTreeMap;
+use std::process::ExitCode;
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use postrider_postgres::{TableName, preflight};
+use postrider_relay::{
+    AggregateKey, EpochUnit, Frame, HeaderValue, Item, Mapper, Message, Position, Reason, UnmappableRow,
+};
+use postrider_service::config::{Config, build};
+use postrider_service::output::payload::Payload;
+use postrider_service::output::table::{escape, properties};
+use postrider_service::output::{notice, print, print_json};
+use serde::Serialize;
+
+use super::{column_types, connect, exit_code, reply_to, row_selection};
+use crate::cli::Preview;
+use crate::queries;
+use crate::queries::table_sample::TableSample;
+
+/// One message, or the reason why there is none. Also one element of the `--json` output.
+#[derive(Default, Serialize)]
+struct Entry {
+    table: String,
+    /// `publish`, `quarantine` or `ignore`.
+    action: &'static str,
+    reason: Option<&'static str>,
+    detail: Option<String>,
+    aggregate: Option<String>,
+    /// The destination and the AMQP properties that are set.
+    properties: BTreeMap<&'static str, String>,
+    headers: BTreeMap<String, HeaderValue>,
+    body_bytes: Option<usize>,
+    #[serde(flatten)]
+    payload: Option<Payload>,
+}
+
+/// Exits with 1 if a row would be quarantined, a column is missing or unsuitable, or the settings leave out unsent rows.
+pub async fn preview(config: &Config, args: Preview) -> anyhow::Result<ExitCode> {
+    let admin = connect(config).await?;
+    let target = build::target(config)?;
+    let time = config.outbox.columns().occurred_at.column;
+    let (mut entries, mut problems) = (Vec::new(), Vec::new());
+    for name in target.tables() {
+        let mut table = queries::describe_table(&admin, name).await?;
+        let mismatches = column_types::check(&config.outbox, name, &table);
+        problems.extend(mismatches.iter().map(|mismatch| format!("{}: {}", mismatch.what, mismatch.fix)));
+        table.read_latest_rows(&admin, EpochUnit::split(&time).0, args.limit).await?;
+        if table.rows.is_empty() {
+            notice(&format!("{name} has no rows to preview"));
+        }
+        entries.extend(map_rows(config, name, &table, args.payload)?);
+    }
+    problems.extend(
+        preflight::inspect(&admin, &target)
+            .await?
+            .check_columns(&target)
+            .err()
+            .map(|problem| problem.to_string()),
+    );
+    problems.extend(reply_to::check(config).map(|what| format!("{what}: {}", reply_to::WHY)));
+    problems.extend(row_selection::check_types(&admin, &target).await.err().map(|error| error.to_string()));
+    let (serious, minor): (Vec<_>, Vec<_>) = row_selection::doubts(&admin, &target, &config.outbox, true)
+        .await
+        .into_iter()
+        .partition(|doubt| doubt.is_serious);
+    if args.output.json {
+        print_json(&entries)?;
+    } else {
+        print(&entries.iter().map(Entry::text).collect::<Vec<_>>().join("\n"))?;
+    }
+    for problem in &problems {
+        notice(problem);
+    }
+    for doubt in serious.iter().chain(&minor) {
+        notice(&doubt.to_string());
+    }
+    let is_clean =
+        problems.is_empty() && serious.is_empty() && entries.iter().all(|entry| entry.reason.is_none());
+    Ok(exit_code(is_clean))
+}
+
+/// The exchange and the routing key of each message that the rows are mapped to.
+pub(super) fn destinations(config: &Config, name: &TableName, table: &TableSample) -> Vec<(String, String)> {
+    let destination =
+        |mut entry: Entry| entry.properties.remove("exchange").zip(entry.properties.remove("routing_key"));
+    map_rows(config, name, table, false).unwrap_or_default().into_iter().filter_map(destination).collect()
+}
+
+fn map_rows(
+    config: &Config,
+    name: &TableName,
+    table: &TableSample,
+    with_payload: bool,
+) -> anyhow::Result<Vec<Entry>> {
+    let mut mapper = Mapper::new(build::mapping(config));
+    mapper.set_commit_time(SystemTime::now().duration_since(UNIX_EPOCH)?.as_micros().try_into()?);
+    let mut entries = Vec::new();
+    for (index, frame) in (0..).zip(table.frames()) {
+        let Frame::Change(bytes) = frame else { continue };
+        let row = match mapper.map_change(&bytes, Position { index, ..Position::default() })? {
+            Item::Event(row) => row,
+            Item::Ignored(_) | Item::SkippedTable(_) => {
+                let detail = Some("the row does not match outbox.only".to_owned());
+                entries.push(Entry { table: name.to_string(), action: "ignore", detail, ..Entry::default() });
+                continue;
+            }
+            _ => continue,
+        };
+        let (aggregate, further, first) = match row.result {
+            Ok(event) => (Some(event.aggregate), event.further, Ok(event.message)),
+            Err(mut row) => (row.aggregate.take(), std::mem::take(&mut row.further), Err(row)),
+        };
+        if let Some(event_type) = row.unlisted_type {
+            notice(&format!("message.type_names has no entry for {event_type:?}"));
+        }
+        let aggregate = aggregate.as_ref().map(AggregateKey::parts).map(|(kind, id)| format!("{kind}/{id}"));
+        let due =
+            row.due_us.map(|us| postrider_relay::rfc3339_us(us).unwrap_or_else(|| "infinity".to_owned()));
+        for result in std::iter::once(first).chain(further.into_iter().rev()) {
+            let entry =
+                result.map_or_else(Entry::unmappable, |message| Entry::message(&message, with_payload));
+            let detail = entry.detail.or_else(|| Some(format!("scheduled for {}", due.as_ref()?)));
+            entries.push(Entry { table: name.to_string(), aggregate: aggregate.clone(), detail, ..entry });
+        }
+    }
+    Ok(entries)
+}
+
+impl Entry {
+    fn message(message: &Message, with_payload: bool) -> Entry {
+        let if_set = |text: &str| (!text.is_empty()).then(|| text.to_owned());
+        let properties = [
+            ("exchange", Some(message.exchange.to_string())),
+            ("routing_key", Some(message.routing_key().to_owned())),
+            ("message_id", if_set(message.message_id())),
+            ("type", if_set(message.event_type())),
+            ("content_type", if_set(message.content_type())),
+            ("content_encoding", message.content_encoding().map(str::to_owned)),
+            ("correlation_id", message.correlation_id().map(str::to_owned)),
+            ("reply_to", message.reply_to().map(str::to_owned)),
+            ("timestamp", message.timestamp_s.map(|seconds| seconds.to_string())),
+            ("priority", message.priority.map(|priority| priority.to_string())),
+            ("expiration", message.expiration_ms.map(|ms| ms.to_string())),
+        ];
+        let is_refused = message.reply_to() == Some(reply_to::DIRECT);
+        Entry {
+            action: if is_refused { "quarantine" } else { "publish" },
+            reason: is_refused.then_some(Reason::ChannelClosed.as_str()),
+            detail: is_refused.then(|| format!("reply_to is {}: {}", reply_to::DIRECT, reply_to::WHY)),
+            properties: properties.into_iter().filter_map(|(name, value)| Some((name, value?))).collect(),
+            headers: message.headers().map(|(name, value)| (name.to_owned(), value.owned())).collect(),
+            body_bytes: Some(message.body().len()),
+            payload: with_payload.then(|| Some(message.body().to_vec()).into()),
+            ..Entry::default()
+        }
+    }
+
+    fn unmappable(row: UnmappableRow) -> Entry {
+        Entry {
+            action: "quarantine",
+            reason: Some(row.reason.as_str()),
+            detail: Some(row.detail),
+            properties: row.message.message_id.map(|id| ("message_id", id.into())).into_iter().collect(),
+            ..Entry::default()
+        }
+    }
+
+    fn text(&self) -> String {
+        let summary = [
+            ("table", Some(&*self.table)),
+            ("action", Some(self.action)),
+            ("reason", self.reason),
+            ("detail", self.detail.as_deref()),
+            ("aggregate", self.aggregate.as_deref()),
+        ];
+        let mut lines: Vec<_> =
+            summary.into_iter().filter_map(|(name, value)| Some((name, escape(value?)))).collect();
+        lines.extend(self.properties.iter().map(|(name, value)| (*name, escape(value))));
+        for (name, value) in &self.headers {
+            lines.push(("header", escape(&format!("{name}: {}", serde_json::json!(value)))));
+        }
+        lines.extend(self.body_bytes.map(|bytes| ("body", format!("{bytes} bytes"))));
+        properties(&lines) + &self.payload.as_ref().map(Payload::lines).unwrap_or_default()
+    }
+}

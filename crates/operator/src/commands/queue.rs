@@ -1,0 +1,196 @@
+//! `postrider queue declare`: creates a consumer's queues and bindings.
+
+use std::num::NonZeroU16;
+use std::process::ExitCode;
+
+use postrider_rabbitmq::{
+    Declaration, Partitions, Topology, TopologyError, TopologyObject, declare_topology, exchange_type,
+};
+use postrider_service::config::{Config, ConfigError, build};
+use postrider_service::output::{notice, print, print_json};
+use serde_json::{Value, json};
+
+use crate::cli::{DeclareArgs, Queue};
+
+/// Runs `postrider queue declare`.
+pub async fn queue(config: &Config, Queue::Declare(args): &Queue) -> anyhow::Result<ExitCode> {
+    let mut settings = build::publisher(config)?;
+    "postrider queue".clone_into(&mut settings.connection_name);
+    if let Some(exchange) = &args.exchange {
+        settings.exchange.clone_from(exchange);
+    }
+    if settings.exchange.is_empty() {
+        let message = "bind the queue: rabbitmq.exchange is empty or a template; give --exchange";
+        return Err(ConfigError(message.to_owned()).into());
+    }
+    let topology = Topology {
+        queue: args.name.clone(),
+        patterns: args.bind.clone(),
+        partitions: partitions(config, args)?,
+    };
+    let found = Box::pin(exchange_type(&settings)).await;
+    let (exchange, actual_type) = (&settings.exchange, found.as_ref().unwrap_or(&settings.exchange_type));
+    for pattern in &args.bind {
+        if let Some(why) = why_nothing_matches(pattern, exchange, actual_type) {
+            let assumed =
+                if found.is_none() { ". The type was taken from rabbitmq.exchange_type" } else { "" };
+            return Err(ConfigError(format!("bind the pattern {pattern:?}: {why}{assumed}")).into());
+        }
+    }
+    let mut declarations = match Box::pin(declare_topology(&settings, &topology, args.dry_run)).await {
+        Err(TopologyError::Invalid(message)) => return Err(ConfigError(message).into()),
+        result => result?,
+    };
+    if found.is_none() {
+        notice(&format!(
+            "the type of the exchange {exchange:?} could not be checked, probably because the user lacks the configure \
+             permission on it; the patterns were checked for the type {actual_type} (rabbitmq.exchange_type)"
+        ));
+    }
+    for pattern in &args.bind {
+        if let Some(effect) = unexpected_effect(pattern, exchange, actual_type) {
+            notice(&format!("the pattern {pattern:?} {effect}"));
+        }
+    }
+    // The first object is the relay's exchange, for which any type is accepted.
+    if let Some(Declaration { object: TopologyObject::Exchange { kind, .. }, .. }) = declarations.first_mut()
+    {
+        kind.clone_from(actual_type);
+    }
+    if let Some(count) = args.partitions {
+        notice(&format!(
+            "to read all partitions, give each replica queue={:?}, partitions={count} and retry_for",
+            args.name
+        ));
+        notice(
+            "order across a restart of RabbitMQ needs Khepri or sequence numbers, because aggregates can otherwise \
+             move to another partition; `postrider doctor` checks for Khepri if rabbitmq.management_url is set",
+        );
+    }
+    if declarations.iter().any(is_untouched_binding) {
+        notice(
+            "the partitions have messages or consumers, so their own bindings were left unchanged; to restore one, \
+             repeat this command while they have neither",
+        );
+    }
+    let results =
+        declarations.iter().map(|declaration| (&declaration.object, state(declaration, args.dry_run)));
+    if args.output.json {
+        return print_json(&results.map(|(object, state)| to_json(object, state)).collect::<Vec<_>>());
+    }
+    for (object, state) in results {
+        print(&format!("{object}: {state}\n"))?;
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Explains a wildcard that an exchange of the type `kind` takes literally, so that the queue would stay empty.
+fn why_nothing_matches(pattern: &str, exchange: &str, kind: &str) -> Option<String> {
+    let why = match kind {
+        "topic" if has_literal_wildcard(pattern) => {
+            "* and # are wildcards only as whole words between dots. Write 'order.*' for one further word or 'order.#' \
+             for any number, and repeat --bind for several patterns"
+                .to_owned()
+        }
+        "direct" if pattern.contains(['*', '#']) => format!(
+            "the exchange {exchange:?} has the type direct, which has no wildcards. Repeat --bind for each routing key, \
+             or use a topic exchange"
+        ),
+        _ => return None,
+    };
+    Some(format!("{why}. If a routing key really has this text, bind it in RabbitMQ's management interface"))
+}
+
+/// Says how an exchange of the type `kind` treats the pattern, if it does not select events by it.
+fn unexpected_effect(pattern: &str, exchange: &str, kind: &str) -> Option<String> {
+    let because = format!("because the exchange {exchange:?} has the type {kind}");
+    let has_wildcard = pattern.contains(['*', '#']);
+    match kind {
+        "topic" | "direct" => None,
+        // On a headers exchange, a binding without arguments matches every message.
+        "fanout" | "headers" => (!matches!(pattern, "#" | ""))
+            .then(|| format!("is ignored, {because}; the queue receives every event")),
+        "x-consistent-hash" | "x-modulus-hash" | "x-random" | "x-local-random" => {
+            Some(format!("selects no events, {because}, which divides all events among its queues"))
+        }
+        _ => has_wildcard
+            .then(|| format!("may be ignored or taken literally, {because}; its plugin decides that")),
+    }
+}
+
+/// Whether `*` or `#` is part of a longer word, where a topic exchange treats it as an ordinary character.
+fn has_literal_wildcard(pattern: &str) -> bool {
+    pattern.split('.').any(|word| word.len() > 1 && word.contains(['*', '#']))
+}
+
+fn partitions(config: &Config, args: &DeclareArgs) -> Result<Option<Partitions>, ConfigError> {
+    let Some(count) = args.partitions.and_then(NonZeroU16::new) else { return Ok(None) };
+    // RabbitMQ sends all messages that lack the header to the same partition.
+    let default = config.message.own_headers.then(|| "aggregate_id".to_owned());
+    let Some(hash_header) = args.hash_header.clone().or(default) else {
+        let message = "partition by aggregate: with message.own_headers = false, messages have no aggregate_id \
+                       header; give --hash-header with a header that identifies the aggregate";
+        return Err(ConfigError(message.to_owned()));
+    };
+    Ok(Some(Partitions { count, hash_header }))
+}
+
+fn is_untouched_binding(declaration: &Declaration) -> bool {
+    matches!(declaration, Declaration { object: TopologyObject::Binding { .. }, existed: Some(true) })
+}
+
+fn state(declaration: &Declaration, dry_run: bool) -> &'static str {
+    match (declaration.existed, dry_run) {
+        _ if is_untouched_binding(declaration) => "unchanged",
+        (Some(true), _) => "present",
+        (Some(false), false) => "created",
+        (Some(false), true) => "would create",
+        (None, false) => "bound",
+        (None, true) => "would bind",
+    }
+}
+
+fn to_json(object: &TopologyObject, state: &str) -> Value {
+    match object {
+        TopologyObject::Exchange { name, .. } => json!({ "kind": "exchange", "name": name, "state": state }),
+        TopologyObject::Queue { name, .. } => json!({ "kind": "queue", "name": name, "state": state }),
+        TopologyObject::Binding { source, destination, key, .. } => {
+            json!({ "kind": "binding", "source": source, "name": destination, "key": key, "state": state })
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_whole_words_are_wildcards() {
+        assert_eq!(["order*", "a.*,b.*", "order.**", "#.a#"].map(has_literal_wildcard), [true; 4]);
+        assert_eq!(["order.*", "#", "*.placed.#", ""].map(has_literal_wildcard), [false; 4]);
+    }
+
+    #[test]
+    fn a_pattern_is_judged_by_the_type_of_the_exchange() {
+        let patterns = ["order.placed", "order.*", "order*", "#", ""];
+        // `r` means refused, and `n` bound with a notice.
+        for (kind, expected) in [
+            ("topic", "--r--"),
+            ("direct", "-rrr-"),
+            ("fanout", "nnn--"),
+            ("headers", "nnn--"),
+            ("x-consistent-hash", "nnnnn"),
+            ("x-delayed-message", "-nnn-"),
+        ] {
+            let judge = |pattern| match (
+                why_nothing_matches(pattern, "x", kind),
+                unexpected_effect(pattern, "x", kind),
+            ) {
+                (Some(_), _) => 'r',
+                (None, Some(_)) => 'n',
+                (None, None) => '-',
+            };
+            assert_eq!(String::from_iter(patterns.map(judge)), expected, "{kind}");
+        }
+    }
+}

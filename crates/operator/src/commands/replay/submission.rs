@@ -1,0 +1,161 @@
+//! Submits a replay at the relay's pace and waits for its result.
+
+use std::time::{Duration, Instant};
+
+use postrider_postgres::{Admin, RelayTarget, preflight};
+use postrider_relay::Lsn;
+use postrider_service::output::progress::Progress;
+use postrider_service::signals::Signals;
+
+use super::window::{Batch, Window};
+use crate::queries;
+use crate::queries::replay::{ReplayPlan, ReplayTo};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Why a replay ended early.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Interruption {
+    /// The relay made no progress within the timeout.
+    Stalled,
+    /// A signal or `replay --cancel` ended it.
+    Cancelled,
+}
+
+/// A running replay.
+pub(super) struct Submission<'a> {
+    admin: &'a Admin,
+    target: &'a RelayTarget,
+    id: i64,
+    signals: Signals,
+    window: Window,
+    timeout: Duration,
+    last_progress: Instant,
+    confirmed: Lsn,
+    /// The number of events that the relay has counted as done.
+    pub(super) done: u64,
+    /// The number of events in batches that have left the window.
+    passed: u64,
+    /// The number of rows of the plan that have been submitted or found deleted.
+    pub(super) rows: usize,
+    /// The number of requests submitted.
+    pub(super) asked: u64,
+    pub(super) unrouted: u64,
+    /// The number of events that are not due yet. It is known once the replay has settled.
+    pub(super) scheduled: u64,
+    /// The number of events that `postrider.cancel` has cancelled.
+    pub(super) dropped: u64,
+    /// A position after the last request.
+    pub(super) end: Lsn,
+}
+
+impl<'a> Submission<'a> {
+    pub(super) fn new(
+        admin: &'a Admin,
+        target: &'a RelayTarget,
+        id: i64,
+        window: Window,
+        timeout: Duration,
+    ) -> anyhow::Result<Self> {
+        Ok(Self {
+            admin,
+            target,
+            signals: Signals::listen()?,
+            id,
+            window,
+            timeout,
+            last_progress: Instant::now(),
+            confirmed: Lsn(0),
+            done: 0,
+            passed: 0,
+            rows: 0,
+            asked: 0,
+            unrouted: 0,
+            scheduled: 0,
+            dropped: 0,
+            end: Lsn(0),
+        })
+    }
+
+    /// Submits the rows of the plan as the window has room for them.
+    pub(super) async fn submit(
+        &mut self,
+        plan: &ReplayPlan,
+        to: ReplayTo<'_>,
+    ) -> anyhow::Result<Option<Interruption>> {
+        let mut progress = Progress::begin("requests submitted", plan.len() as u64);
+        let (mut pages, mut page, mut sizes) = (0..plan.pages(), Vec::new(), Vec::new());
+        while self.rows < plan.len() {
+            while page.is_empty()
+                && let Some(number) = pages.next()
+            {
+                page = plan.page(number).await?;
+                sizes = plan.sizes(self.admin, &page).await?;
+            }
+            let events = self.window.room_for(&sizes);
+            if events > 0 {
+                let rows: Vec<_> = page.drain(..events).collect();
+                self.asked +=
+                    queries::submit_replay_rows(self.admin, self.target, plan, &rows, to, self.id).await?;
+                self.rows += events;
+                self.end = preflight::source_end(self.admin, self.target.slot()).await?;
+                let bytes = sizes.drain(..events).sum();
+                self.window.push(Batch { events, bytes, submitted: self.asked, end: self.end });
+                self.last_progress = Instant::now();
+                progress.set_done(self.asked);
+            }
+            if let Some(interruption) =
+                self.poll(if events > 0 { Duration::ZERO } else { POLL_INTERVAL }).await?
+            {
+                return Ok(Some(interruption));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Waits until the relay has read all requests and has none of their events left to send.
+    pub(super) async fn settle(&mut self) -> anyhow::Result<Option<Interruption>> {
+        let mut progress = Progress::begin("events sent", self.asked);
+        loop {
+            let (slot, is_passed) = (self.target.slot(), self.confirmed >= self.end);
+            // An unrelated event can keep the position from passing the requests.
+            let is_settled = (is_passed
+                || queries::has_handled_replay(self.admin, slot, self.id, self.asked).await?)
+                && !queries::has_waiting_replay_rows(self.admin, slot, self.id).await?;
+            // This also reads the final counts.
+            match self.poll(if is_settled { Duration::ZERO } else { 4 * POLL_INTERVAL }).await? {
+                None | Some(Interruption::Stalled) if is_settled => break,
+                None => progress.set_done(self.done.max(self.passed).min(self.asked)),
+                interruption => return Ok(interruption),
+            }
+        }
+        (self.scheduled, self.dropped) =
+            queries::unsent_replay_rows(self.admin, self.target.slot(), self.id).await?;
+        if self.scheduled == 0 {
+            queries::finish_replay(self.admin, self.id).await?;
+        }
+        Ok(None)
+    }
+
+    /// Reads the relay's progress after a pause. A signal cancels the replay.
+    async fn poll(&mut self, pause: Duration) -> anyhow::Result<Option<Interruption>> {
+        let slot = self.target.slot();
+        if tokio::time::timeout(pause, self.signals.next()).await.is_ok() {
+            queries::cancel_replay(self.admin, slot, Some(self.id)).await?;
+            return Ok(Some(Interruption::Cancelled));
+        }
+        let confirmed = preflight::confirmed(self.admin, self.target).await?.unwrap_or_default();
+        let (done, unrouted, is_cancelled) = queries::replay_progress(self.admin, slot, self.id).await?;
+        // Beyond the last request, the position moves only because of other events.
+        if done > self.done || confirmed.min(self.end) > self.confirmed {
+            self.last_progress = Instant::now();
+        }
+        (self.confirmed, self.done, self.unrouted) = (confirmed, done, unrouted.min(self.asked));
+        self.passed = self.window.advance(done, confirmed).unwrap_or(self.passed);
+        Ok(if is_cancelled {
+            Some(Interruption::Cancelled)
+        } else {
+            (self.last_progress.elapsed() >= self.timeout).then_some(Interruption::Stalled)
+        })
+    }
+}

@@ -1,0 +1,209 @@
+//! `postrider verify`: compares the outbox with a consumer's inbox.
+//!
+//! The inbox alone says which events are handled. For the others, the states of `find` say whether the relay still has them.
+
+mod comparison;
+mod doubts;
+mod examination;
+mod expected;
+mod fix;
+mod inbox;
+mod outcome;
+mod reason;
+mod report;
+mod verdict;
+
+use std::process::ExitCode;
+use std::time::Duration;
+
+use postrider_postgres::preflight::{self, Intent};
+use postrider_postgres::{Admin, Marking, RelayTarget, findings};
+use postrider_rabbitmq::{QueueLength, queue_length};
+use postrider_service::config::{Config, ConfigError, Loaded, SecretUrl, build};
+use postrider_service::output::progress::Progress;
+use postrider_service::output::table::count;
+use postrider_service::output::{notice, print, print_json};
+
+use self::comparison::Comparison;
+use self::doubts::refusal;
+use self::inbox::Inbox;
+use self::report::Report;
+use super::{check_event_times, connect_to_relay, exit_code, find, selection};
+use crate::cli::{self, Verify};
+use crate::queries::events::EventFilter;
+use crate::queries::{self, Scan, Selection};
+
+/// The default of `--until`, as an age. A healthy system has handled an event long before.
+const SETTLED_AFTER_S: u64 = 300;
+/// In a table without an event time, the latest rows are compared too. The command waits this long for their events.
+const GRACE: Duration = Duration::from_secs(10);
+
+/// Runs `postrider verify`.
+pub async fn verify(loaded: &Loaded, args: &Verify) -> anyhow::Result<ExitCode> {
+    let config = &loaded.config;
+    selection::check_aggregates(config, &args.filter.aggregate)?;
+    check_settings(config)?;
+    let (target, admin) = (build::target(config)?, connect_to_relay(config, Intent::Read).await?);
+    check_relay(&admin, &target).await?;
+    let inbox_admin = match args.inbox_url.as_deref().or(loaded.inbox_url.as_ref().map(SecretUrl::expose)) {
+        Some(url) => inbox::connect(url).await?,
+        None => admin.clone(),
+    };
+    let inbox = Inbox::open(&inbox_admin, args).await?;
+
+    let filter = selection::resolve(&admin, &target, &args.filter).await?;
+    let default_until = match filter.until {
+        Some(_) => None,
+        None => queries::resolve_time(&admin, "now", SETTLED_AFTER_S).await?.ok(),
+    };
+    // The comparison applies --type itself, in order to notice a value that leaves out handled events.
+    let scanned = EventFilter { types: Vec::new(), ..filter.clone() };
+    let selection = Selection { filter: &scanned, default_until: default_until.as_deref() };
+    let scan = Box::pin(Scan::begin(&admin, &target, selection)).await?;
+    if let Some(table) = scan.table_without_ids() {
+        let why = format!(
+            "the table {table} has no column for outbox.id, so the ids of its messages are not stored"
+        );
+        return Err(refusal(&why).into());
+    }
+    let mut grace = Duration::ZERO;
+    if let Some(until) = &default_until {
+        describe_default_until(&scan, until).await?;
+        match scan.table_without_times() {
+            Some(_) if scan.has_commit_times() => grace = GRACE,
+            None if filter.since.is_none() => check_event_times(&admin, &target).await?,
+            _ => {}
+        }
+    }
+
+    if let Some(why) = explain_empty_period(&admin, &args.filter, &scan).await? {
+        return Err(refusal(&why).into());
+    }
+
+    let mut comparison = Comparison::begin(&admin, config, args, &scan, &inbox, grace).await?;
+    let mut progress = Progress::begin("events compared", scan.pages().iter().map(|page| page.rows).sum());
+    let mut done = 0;
+    for page in scan.pages() {
+        Box::pin(comparison.add(page)).await?;
+        done += page.rows;
+        progress.set_done(done);
+    }
+    drop(progress);
+
+    let outcome = comparison.finish();
+    if !outcome.doubts.is_empty() {
+        return Err(refusal(&outcome.doubts.join(". Also, ")).into());
+    }
+    let queue = match &args.queue {
+        Some(name) => read_length(config, name).await,
+        None => None,
+    };
+    let period = (filter.since, filter.until.or(default_until));
+    let mut report = Box::pin(Report::new(outcome, loaded, args, &scan, queue, period)).await?;
+    if config.rabbitmq.management_url.is_some() {
+        find::queues::look_up(config, &mut report.events).await;
+    }
+    if args.output.json {
+        print_json(&report)?;
+    } else {
+        print(&report.page())?;
+    }
+    for remark in report.remarks(loaded, args, &scan, &inbox.lookup) {
+        notice(&remark);
+    }
+    match report.unproven() {
+        Some(line) if args.output.json => notice(&line),
+        Some(line) => print(&(line + "\n"))?,
+        None => {}
+    }
+    Ok(exit_code(report.passes()))
+}
+
+async fn describe_default_until(scan: &Scan<'_>, until: &str) -> anyhow::Result<()> {
+    if let Some(table) = scan.table_without_times() {
+        let advice =
+            if scan.has_commit_times() { "; --until 5m leaves them out by their commit time" } else { "" };
+        notice(&format!(
+            "the table {table} has no event time, so events that are on their way can count as missing{advice}"
+        ));
+    }
+    match scan.count_recent().await? {
+        0 if scan.table_without_times().is_some() => {}
+        0 => notice(&format!("--until is {until}")),
+        rows => notice(&format!(
+            "--until is {until}, which leaves out {}; give --until now to compare all",
+            count(rows, "newer event")
+        )),
+    }
+    Ok(())
+}
+
+/// Says why `--since` and `--until` cannot select an event. A period in which nothing has happened is not such a reason.
+async fn explain_empty_period(
+    admin: &Admin,
+    filter: &cli::EventFilter,
+    scan: &Scan<'_>,
+) -> anyhow::Result<Option<String>> {
+    let [since, until] =
+        [&filter.since, &filter.until].map(|time| time.as_ref().map(|time| (&*time.text, time.ago_s)));
+    let since = since.unwrap_or(("-infinity", 0));
+    let why = match until {
+        Some(until) if !queries::is_earlier(admin, since, until).await? => "--since is not before --until",
+        _ if filter.since.is_none() => return Ok(None),
+        // Such a period makes sense only for timers.
+        _ if scan.pages().is_empty() && queries::is_earlier(admin, ("now", 0), since).await? => {
+            "--since is in the future"
+        }
+        None if scan.has_event_times()
+            && !queries::is_earlier(admin, since, ("now", SETTLED_AFTER_S)).await? =>
+        {
+            "--until is five minutes ago by default, and --since is not before that; give an earlier --since, or --until now"
+        }
+        _ => return Ok(None),
+    };
+    Ok(Some(format!("the period is empty, because {why}")))
+}
+
+fn check_settings(config: &Config) -> Result<(), ConfigError> {
+    if matches!(config.outbox.marking(), Some(Marking::Delete)) {
+        return Err(refusal(
+            "with outbox.delete_published, the outbox no longer has the events that were sent",
+        ));
+    }
+    let mut routes = std::iter::once(config).chain(config.routes.iter().map(|route| &route.config));
+    if routes.any(|route| route.message.id.uses("position")) {
+        return Err(refusal("message.id contains {position}, which the outbox does not store"));
+    }
+    Ok(())
+}
+
+/// Fails for an unknown relay, whose stored events would all count as missing. Also fails if message ids can collide.
+async fn check_relay(admin: &Admin, target: &RelayTarget) -> anyhow::Result<()> {
+    preflight::require_set_up(admin).await?;
+    if preflight::inspect(admin, target).await?.record.is_none() {
+        let why = format!("this database has no relay named {:?}; check postgres.slot", target.slot());
+        return Err(refusal(&why).into());
+    }
+    if let Some(collision) = findings::check_message_ids(admin, target).await?.first() {
+        let why = format!("an event can count as handled in place of another: {}", collision.what);
+        return Err(refusal(&why).into());
+    }
+    Ok(())
+}
+
+/// The counts do not depend on the broker, so a failure is only reported.
+async fn read_length(config: &Config, queue: &str) -> Option<QueueLength> {
+    let length = async {
+        let mut settings = build::publisher(config)?;
+        "postrider verify".clone_into(&mut settings.connection_name);
+        anyhow::Ok(Box::pin(queue_length(&settings, queue)).await?)
+    };
+    match length.await {
+        Ok(Some(length)) => return Some(length),
+        Ok(None) => {
+            notice(&format!("the queue {queue:?} does not exist; create it with postrider queue declare"));
+        }
+        Err(error) => notice(&format!("the length of the queue is unknown: failed to {error:#}")),
+    }
+    None
+}

@@ -1,0 +1,97 @@
+//! Finds the reasons why a whole comparison proves nothing, whatever its counts. Such a comparison is refused.
+
+use std::collections::BTreeSet;
+
+use postrider_service::config::ConfigError;
+
+use super::expected::{Candidate, Subscription};
+use crate::commands::inbox::quoted_list;
+
+/// What a comparison has observed.
+#[derive(Default)]
+pub(super) struct Doubts {
+    /// The message id of an expected event may not be unique among senders.
+    has_plain_ids: bool,
+    /// `--bind`, `--exchange` or `--type` has rejected a row.
+    has_rejected: bool,
+    /// A page of a table without a key had fewer rows than when the scan began.
+    pub(super) has_moved_rows: bool,
+}
+
+impl Doubts {
+    pub(super) fn observe(&mut self, Candidate { row, expected }: &Candidate) {
+        let is_unique =
+            row.id.as_deref().is_some_and(is_uuid) || expected.messages.iter().all(|it| is_uuid(&it.id));
+        self.has_plain_ids |= expected.is_wanted && !is_unique;
+        self.has_rejected |= !expected.is_wanted;
+    }
+
+    /// `sources` are those under which the ids were looked up. `received` is the id of a message that the consumer has received,
+    /// although the options leave it out.
+    pub(super) fn explain(
+        &self,
+        subscription: &Subscription<'_>,
+        sources: &[String],
+        received: Option<&str>,
+    ) -> Vec<String> {
+        let mut doubts = Vec::new();
+        if sources.len() > 1 && self.has_plain_ids {
+            doubts.push(format!(
+                "the consumer has several sources and the ids are not UUIDs, so another sender's message can count as \
+                 handled; give --source with one of {}",
+                quoted_list(sources)
+            ));
+        }
+        // A consumer may just have had no event of some kind, so a pattern that matches nothing is no reason by itself.
+        let although = received.map_or_else(String::new, |id| {
+            format!(", although the consumer has received the message {id:?}, which the options leave out")
+        });
+        let is_garbled = |text: &str| self.has_rejected && text.contains([',', '\'', '"', ' ']);
+        let unmatched = |values: &[&str]| -> BTreeSet<String> {
+            values
+                .iter()
+                .filter(|it| received.is_some() || is_garbled(it))
+                .map(|it| (*it).to_owned())
+                .collect()
+        };
+        let (patterns, types) =
+            (unmatched(&subscription.unmatched_patterns), unmatched(&subscription.unmatched_types));
+        if !patterns.is_empty() {
+            doubts.push(format!(
+                "no selected row matches --bind {}{although}; give each of the consumer's patterns with a --bind of its \
+                 own, or use --type if the routing keys are empty",
+                quoted_list(&patterns)
+            ));
+        }
+        if !types.is_empty() {
+            doubts.push(format!(
+                "no selected row matches --type {}{although}; give each of the consumer's types with a --type of its own",
+                quoted_list(&types)
+            ));
+        }
+        if let Some(exchange) = subscription.unmatched_exchange.filter(|_| received.is_some()) {
+            doubts.push(format!(
+                "no selected row matches --exchange {exchange:?}{although}; give the exchange to which the relay publishes \
+                 the consumer's events"
+            ));
+        }
+        if self.has_moved_rows {
+            doubts.push(
+                "rows of a table without a unique key were updated or deleted during the comparison, so some may have \
+                 been left out; repeat the command, or add a primary key"
+                    .to_owned(),
+            );
+        }
+        doubts
+    }
+}
+
+/// The error for a comparison that would be meaningless. Its exit code differs from that for a missing event.
+pub(super) fn refusal(why: &str) -> ConfigError {
+    ConfigError(format!("compare the outbox with the inbox: {why}"))
+}
+
+pub(super) fn is_uuid(text: &str) -> bool {
+    let mut digits = text.bytes().filter(|byte| *byte != b'-');
+    digits.clone().count() == 32 && digits.all(|byte| byte.is_ascii_hexdigit())
+}

@@ -1,0 +1,97 @@
+//! Adds up the verdicts of a comparison, and keeps the events that the report shows.
+
+use std::collections::BTreeSet;
+
+use serde::Serialize;
+
+use super::expected::Candidate;
+use super::fix::Missing;
+use super::reason::{Counts, Reason};
+use super::verdict::Verdict;
+use crate::cli::Verify;
+use crate::commands::find::Event;
+
+/// The report names at most this many exchanges. A template can make one for each event.
+const EXCHANGES_MAX: usize = 10;
+
+/// The result of a comparison.
+#[derive(Default)]
+pub(super) struct Outcome {
+    pub(super) handled: u64,
+    pub(super) waiting: Counts,
+    pub(super) unknown: Counts,
+    /// The waiting and unknown events that do not pass.
+    pub(super) unproven: Counts,
+    /// The first of them, up to `--limit`.
+    pub(super) unproven_events: Vec<Unproven>,
+    pub(super) missing: Missing,
+    /// The latest missing events, up to `--limit`.
+    pub(super) shown: Vec<Shown>,
+    /// The exchanges of the missing events, other than the one to which the queue is presumably bound.
+    pub(super) other_exchanges: BTreeSet<String>,
+    pub(super) left_out: Option<LeftOut>,
+    /// Why the comparison as a whole proves nothing.
+    pub(super) doubts: Vec<String>,
+}
+
+/// An element of `unproven_events` in the output of `--json`.
+#[derive(Serialize)]
+pub(super) struct Unproven {
+    pub(super) id: Option<String>,
+    pub(super) message_id: Option<String>,
+    pub(super) reason: Reason,
+}
+
+/// A missing event that the report shows.
+pub(super) struct Shown {
+    pub(super) event: Event,
+    /// The number of its table.
+    pub(super) table: usize,
+    /// Its value for `--id`.
+    pub(super) id: String,
+    /// It is one of [`Missing::apart`].
+    pub(super) is_apart: bool,
+}
+
+/// A message that the consumer has received, although the options leave it out.
+pub(super) struct LeftOut {
+    pub(super) message_id: String,
+    pub(super) event_type: Option<String>,
+    /// Describes its exchange and routing key.
+    pub(super) route: Option<String>,
+}
+
+impl Outcome {
+    /// Counts an event, unless it is missing. The fix needs more facts about such an event, so the caller adds it to
+    /// [`Self::missing`].
+    pub(super) fn count(&mut self, Candidate { row, expected }: &Candidate, verdict: Verdict, args: &Verify) {
+        let (counts, reason) = match verdict {
+            Verdict::Handled => return self.handled += 1,
+            Verdict::Missing => return,
+            Verdict::Unexpected => return self.missing.avoid(row),
+            Verdict::Waiting(reason) | Verdict::Unconfirmed(reason) => (&mut self.waiting, reason),
+            Verdict::Unknown(reason) => (&mut self.unknown, reason),
+        };
+        counts.add(reason);
+        self.missing.avoid(row);
+        if !verdict.is_accounted_for() {
+            self.unproven.add(reason);
+            if self.unproven_events.len() < args.limit as usize {
+                let message_id = expected.messages.first().map(|message| message.id.clone());
+                self.unproven_events.push(Unproven { id: row.id.clone(), message_id, reason });
+            }
+        }
+    }
+
+    pub(super) fn note_exchange(&mut self, other_exchange: Option<&str>) {
+        if self.other_exchanges.len() < EXCHANGES_MAX {
+            self.other_exchanges.extend(other_exchange.map(str::to_owned));
+        }
+    }
+
+    /// Keeps only the latest `limit` events in [`Self::shown`].
+    pub(super) fn keep_latest(&mut self, limit: usize) {
+        self.shown.sort_by(|one, other| one.event.time.cmp(&other.event.time));
+        self.shown.drain(..self.shown.len().saturating_sub(limit));
+    }
+}

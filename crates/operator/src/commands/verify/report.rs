@@ -1,0 +1,255 @@
+//! Presents the result of a comparison.
+
+use indicatif::HumanCount;
+use postrider_rabbitmq::QueueLength;
+use postrider_relay::{ShellCommand, rfc3339_us};
+use postrider_service::config::Loaded;
+use postrider_service::output::table::{Table, count, escape, escape_or_dash};
+use serde::Serialize;
+
+use super::fix::{IDS_MAX, for_table};
+use super::outcome::{LeftOut, Outcome, Shown, Unproven};
+use super::reason::Reason;
+use crate::cli::Verify;
+use crate::commands::find::{self, Event};
+use crate::commands::inbox::quoted_list;
+use crate::queries::{InboxLookup, Scan};
+
+/// The output of `--json`.
+#[derive(Serialize)]
+pub(super) struct Report {
+    handled: u64,
+    waiting: u64,
+    missing: u64,
+    unknown: u64,
+    /// The latest missing events.
+    pub(super) events: Vec<Event>,
+    /// The commands that send all missing events.
+    next_steps: Vec<String>,
+    /// Null without `--queue`, or if the broker has not reported the queue's length.
+    queue: Option<Queue>,
+    since: Option<String>,
+    until: Option<String>,
+    /// How many of the waiting and unknown events do not pass.
+    unproven: u64,
+    unproven_events: Vec<Unproven>,
+    #[serde(skip)]
+    outcome: Outcome,
+    /// The commands do not send all missing events.
+    #[serde(skip)]
+    is_partial: bool,
+    /// The replay goes to the consumer's queue, whatever its bindings.
+    #[serde(skip)]
+    is_direct: bool,
+}
+
+#[derive(Serialize)]
+struct Queue {
+    messages: u64,
+    parked: u64,
+}
+
+impl Report {
+    /// `period` has the times of `--since` and `--until`.
+    pub(super) async fn new(
+        mut outcome: Outcome,
+        loaded: &Loaded,
+        args: &Verify,
+        scan: &Scan<'_>,
+        length: Option<QueueLength>,
+        (since, until): (Option<String>, Option<String>),
+    ) -> anyhow::Result<Self> {
+        let needs = outcome.missing.needs;
+        let queue = args.replay_queue().filter(|_| !needs.has_extra_route);
+        let base = loaded.options.add_to(ShellCommand::new("postrider replay"));
+        let replay = match (queue, length.as_ref().and_then(|length| length.hash_exchange.as_ref())) {
+            (Some(_), Some(exchange)) => base.clone().option("--exchange", exchange),
+            (Some(queue), None) => base.clone().option("--queue", queue),
+            (None, _) => base.clone(),
+        };
+        let [replay, replay_apart] =
+            [replay, base].map(|it| if needs.is_filtered { it.flags("--include-filtered") } else { it });
+        let fix = outcome.missing.main.fix(scan, &replay).await?;
+        let fix_apart = outcome.missing.apart.fix(scan, &replay_apart).await?;
+        let with_step = |Shown { mut event, table, id, is_apart }| {
+            let (replay, fix) = if is_apart { (&replay_apart, &fix_apart) } else { (&replay, &fix) };
+            let replay = if fix.names_tables { for_table(replay, scan, table) } else { replay.clone() };
+            event.next_step = Some(replay.option("--id", &id).to_string());
+            event
+        };
+        let events = outcome.shown.drain(..).map(with_step).collect();
+        Ok(Self {
+            handled: outcome.handled,
+            waiting: outcome.waiting.total(),
+            missing: outcome.missing.len(),
+            unknown: outcome.unknown.total(),
+            events,
+            is_partial: fix.is_partial || fix_apart.is_partial,
+            next_steps: fix.commands.into_iter().chain(fix_apart.commands).collect(),
+            queue: length.map(|length| Queue { messages: length.messages, parked: length.parked }),
+            since,
+            until,
+            unproven: outcome.unproven.total(),
+            unproven_events: std::mem::take(&mut outcome.unproven_events),
+            outcome,
+            is_direct: queue.is_some(),
+        })
+    }
+
+    pub(super) fn passes(&self) -> bool {
+        self.missing == 0 && self.unproven == 0
+    }
+
+    /// The last line of the output, which says what the comparison has not proved.
+    pub(super) fn unproven(&self) -> Option<String> {
+        (self.unproven > 0).then(|| format!("unproven: {}", self.outcome.unproven.describe()))
+    }
+
+    pub(super) fn page(&self) -> String {
+        let second = |time_us| rfc3339_us(time_us).and_then(|time| Some(time.get(..19)?.to_owned() + "Z"));
+        let period = self.outcome.missing.times();
+        let period = period
+            .and_then(|(first, last)| Some(format!("between {} and {}", second(first)?, second(last)?)));
+        let mut lines = vec![
+            ("handled", self.handled, String::new()),
+            ("waiting", self.waiting, self.outcome.waiting.describe()),
+            ("missing", self.missing, period.unwrap_or_default()),
+            ("unknown", self.unknown, self.outcome.unknown.describe()),
+        ];
+        if let Some(Queue { messages, parked }) = self.queue {
+            lines.push(("queue", messages, format!("and {} in the parking queue", HumanCount(parked))));
+        }
+        let line = |(name, number, detail): &(&str, u64, String)| {
+            format!("{name:7}{:>10}   {detail}", HumanCount(*number).to_string()).trim_end().to_owned() + "\n"
+        };
+        let mut page: String = lines.iter().map(line).collect();
+        if !self.events.is_empty() {
+            page.extend(["\n", &find::table(&self.events), "\n"]);
+        }
+        if self.unproven > 0 {
+            let cells = |event: &Unproven| {
+                let [id, message_id] = [&event.id, &event.message_id].map(|id| escape_or_dash(id.as_deref()));
+                vec![id, message_id, event.reason.text().to_owned()]
+            };
+            let rows: Vec<_> = self.unproven_events.iter().map(cells).collect();
+            let gap = if self.events.is_empty() { "\n" } else { "" };
+            page.extend([gap, &Table::new(&["id", "message id", "unproven"]).render(&rows), "\n"]);
+        }
+        page.extend(self.next_steps.iter().map(|step| format!("next: {}\n", escape(step))));
+        page
+    }
+
+    /// What an operator needs to know in order to judge the result, or before running its commands.
+    pub(super) fn remarks(
+        &self,
+        loaded: &Loaded,
+        args: &Verify,
+        scan: &Scan<'_>,
+        inbox: &InboxLookup<'_>,
+    ) -> Vec<String> {
+        let (mut remarks, unknown) = (Vec::new(), &self.outcome.unknown);
+        let mut add = |applies: bool, remark: &str| remarks.extend(applies.then(|| remark.to_owned()));
+        let has_any = |reasons: &[Reason]| reasons.iter().any(|reason| unknown.of(*reason) > 0);
+        add(
+            self.handled + self.waiting + self.missing + self.unknown == 0,
+            "the outbox has no event that matches the filters and --bind, so nothing was compared",
+        );
+        add(
+            has_any(&[Reason::PossiblyPruned, Reason::ProbablyLost, Reason::ProbablyLostTimer])
+                && !inbox.knows_window(),
+            "more events may be unknown than necessary, because the role may not read postrider.inbox_window",
+        );
+        add(
+            has_any(&[Reason::OlderThanRelay]),
+            "to leave out the rows from before the relay, give --since with the time of its set-up, which is created_at \
+             in postrider.relay",
+        );
+        add(
+            has_any(&[Reason::FilteredBeforeUpdate, Reason::FilteredSinceUpdate]),
+            "the table has updates, so outbox.only does not show which rows were sent; leave out the rows that it excludes \
+             with --type or --bind, or let the relay mark the rows that it sends",
+        );
+        if let Some(left_out) = &self.outcome.left_out {
+            add(true, &describe_left_out(left_out));
+        }
+        if self.missing == 0 {
+            return remarks;
+        }
+        add(
+            self.missing > self.events.len() as u64,
+            &format!(
+                "showing only the last {}{}",
+                count(self.events.len() as u64, "missing event"),
+                if self.is_partial { "" } else { "; the replay sends all" }
+            ),
+        );
+        add(
+            self.queue.as_ref().is_some_and(|queue| queue.messages + queue.parked > 0),
+            "the missing events may be among the messages that are still in the queue or parked",
+        );
+        add(
+            self.handled == 0,
+            "the inbox has completed none of the events; if the consumer claims other keys than the message ids, they \
+             may not be missing",
+        );
+        add(
+            self.outcome.missing.needs.has_sequence_number,
+            "a consumer that checks sequence numbers skips an event as stale once its aggregate is past it; such an event \
+             stays missing after a replay, until you accept its loss with postrider inbox discard --remember",
+        );
+        add(
+            !self.is_direct,
+            "the replay takes the events' own routes, so check the bindings of the consumer's queue first",
+        );
+        add(!self.outcome.other_exchanges.is_empty(), &self.describe_other_exchanges());
+        add(
+            args.queue.is_some() && args.bind.is_empty(),
+            "without --bind, the events of other consumers count as missing too; give the queue's patterns with --bind, \
+             or --bind '#' for all events, to replay only to this queue",
+        );
+        add(
+            self.is_partial,
+            &format!(
+                "the commands send only the first {} missing events; when the consumer has handled them, repeat verify \
+                 for the others",
+                HumanCount(IDS_MAX as u64)
+            ),
+        );
+        add(
+            loaded.options.has_password(),
+            "the commands hide the password that you gave with --set; put it back",
+        );
+        add(
+            !scan.gaps().is_empty(),
+            "the relay has a gap, which may affect other consumers too; see postrider recover",
+        );
+        match scan.problem() {
+            Some(problem) => add(true, &format!("the replay needs a relay, which cannot run: {problem}")),
+            None => add(!scan.is_active(), "the replay needs a relay, and none is running"),
+        }
+        remarks
+    }
+
+    fn describe_other_exchanges(&self) -> String {
+        let names = quoted_list(&self.outcome.other_exchanges);
+        let noun = if self.outcome.other_exchanges.len() == 1 { "exchange" } else { "exchanges" };
+        let replay = if self.outcome.missing.apart.len() > 0 {
+            ", so their replay takes their own routes instead of going to the queue"
+        } else {
+            ""
+        };
+        format!(
+            "there are missing events of the {noun} {names}, which may not be meant for this consumer{replay}; give \
+             --exchange with the exchange to which its queue is bound"
+        )
+    }
+}
+
+fn describe_left_out(LeftOut { message_id, event_type, route }: &LeftOut) -> String {
+    let facts: Vec<_> = event_type.iter().map(|name| format!("type {name:?}")).chain(route.clone()).collect();
+    let facts = if facts.is_empty() { String::new() } else { format!(" ({})", facts.join(", ")) };
+    format!(
+        "the consumer has received events that the options leave out, such as the message {message_id:?}{facts}; a loss \
+         of such events goes unnoticed, so correct --bind, --exchange or --type unless another run of verify covers them"
+    )
+}

@@ -1,0 +1,3 @@
+-- Retries the message with the number $1. The server gives up before the client does, so that a call that is reported
+-- as failed has had no effect.
+select postrider.inbox_retry($1) as result from set_config('lock_timeout', '30s', true)

@@ -1,3 +1,0 @@
--- Counts the timers whose last event has one of the ids $1.
--- Schema: 8 and later
-select count(*) as timers from postrider.timer where coalesce(outbox_id, previous_id)::text = any ($1::text[])
