@@ -121,6 +121,14 @@ language sql stable set search_path = pg_catalog, pg_temp as $$
 $$;
 comment on function postrider.full_xid is 'Internal: extends the 32-bit ID of a finished transaction to 64 bits.';
 
+create or replace function postrider.ended_below(moment timestamptz) returns bigint
+language sql stable set search_path = pg_catalog, pg_temp as $$
+    select coalesce((select case when c.written_by = c.xmin then c.below::text::bigint else postrider.full_xid(c.xmin) end
+        from postrider.clock c where c.at <= moment order by c.at desc limit 1), 0)
+$$;
+comment on function postrider.ended_below is
+    'Internal: returns a transaction ID below which all transactions are known to have ended at a past time.';
+
 -- The result is null before PostgreSQL 19, which is the first version that answers for a single table, and if the answer
 -- has to wait for a lock on the table.
 create or replace function postrider.is_published(publication text, relation oid) returns boolean
@@ -1376,7 +1384,7 @@ comment on function postrider.delivered_below is
     'Internal: returns the transaction ID below which a relay has delivered or quarantined every row of a table.';
 
 -- Privileges on the schema and on postrider.relay control access, even where EXECUTE is not granted by default.
-grant execute on function postrider.full_xid, postrider.observe_coverage, postrider.table_history, postrider.was_empty,
+grant execute on function postrider.full_xid, postrider.ended_below, postrider.observe_coverage, postrider.table_history, postrider.was_empty,
     postrider.was_empty_as_owner, postrider.gap_cause, postrider.recorded_gaps, postrider.store_gaps,
     postrider.observe_source, postrider.departed_gaps, postrider.check_coverage, postrider.delivered_below,
     postrider.is_published, postrider.was_repacked, postrider.untrusted_code, postrider.require_trusted_code,

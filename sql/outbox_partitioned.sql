@@ -215,9 +215,10 @@ comment on function postrider.advance_outbox_partitions is
 grant execute on function postrider.has_expired, postrider.advance_outbox_partitions to public;
 
 -- The partition's last moment must be older than older_than. The results are null if there is no such partition. A call
--- drops only one, because its locks last until the transaction ends. A partition is kept while one of its rows is not
--- delivered by every relay, may be in a gap, or has a failed or waiting event in postrider.quarantine. A scheduled event
--- does not keep it: the relay has stored the whole message and sends it, but it can no longer be replayed.
+-- drops only one, because its locks last until the transaction ends. A partition is kept while one of its rows was
+-- written within older_than, is not delivered by every relay, may be in a gap, or has a failed or waiting event in
+-- postrider.quarantine. A scheduled event does not keep it: the relay has stored the whole message and sends it, but it can
+-- no longer be replayed.
 --
 -- To drop a partition takes ACCESS EXCLUSIVE on the outbox, for a moment. (To detach it concurrently takes less, and is
 -- refused where there is a default partition.) Inserts queue behind who waits for that lock, so it gives up after 50 ms:
@@ -235,6 +236,10 @@ declare
     old regclass;
     look text;
     kept bigint;
+    latest timestamptz;
+    cutoff constant timestamptz := clock - older_than;
+    -- The outbox of an earlier release lacks these columns.
+    columns constant name[] := array(select attname from pg_attribute where attrelid = 'postrider.outbox'::regclass);
 begin
     if current_setting('transaction_isolation') <> 'read committed' then
         raise exception 'drop_outbox_partition has to see what is new: call it at isolation level read committed';
@@ -250,7 +255,7 @@ begin
                 substring(pg_get_expr(c.relpartbound, c.oid) from $re$ TO \('([^']+)'\)$re$)::timestamptz as ends
             from pg_inherits i join pg_class c on c.oid = i.inhrelid
             where i.inhparent = 'postrider.outbox'::regclass) p
-        where p.ends <= clock - older_than order by p.ends
+        where p.ends <= cutoff order by p.ends
     loop
         if delivered is null then
             select jsonb_object_agg(l.relation, l.below) into delivered from (
@@ -262,17 +267,23 @@ begin
         look := format($look$
             select count(*), count(*) filter (where
                 x.next - ((x.next - t.xmin::text::bigint) & 4294967295) >= $1
+                or coalesce(case when %2$s >= 1e15 then %2$s >= extract(epoch from $2) * 1000000 end,
+                    $2 < now() and x.next - ((x.next - t.xmin::text::bigint) & 4294967295) >= (select postrider.ended_below($2)))
                 or exists (select from postrider.quarantine q
                     where q.outbox_id = t.id::text and q.state in ('parked', 'released', 'waiting'))
                 or (t.aggregate_type, t.aggregate_id) in (select q.aggregate_type, q.aggregate_id
-                    from postrider.quarantine q where q.outbox_id is null and q.state in ('parked', 'released')))
-            from %s t, (select pg_snapshot_xmax(pg_current_snapshot())::text::bigint as next) x$look$, old);
-        execute look into events, kept using settled;
+                    from postrider.quarantine q where q.outbox_id is null and q.state in ('parked', 'released'))),
+                max(greatest(t.occurred_at, case when %3$s < $2 then %3$s end))
+            from %1$s t, (select pg_snapshot_xmax(pg_current_snapshot())::text::bigint as next) x$look$, old,
+            case when 'insert_order' = any (columns) then 't.insert_order' else 'null::bigint' end,
+            case when 'due_at' = any (columns) then 't.due_at' else 'null::timestamptz' end);
+        execute look into events, kept, latest using settled, cutoff;
         continue when kept > 0;
         execute format('lock table %s in share mode', old);
-        execute look into events, kept using settled;
+        execute look into events, kept, latest using settled, cutoff;
         continue when kept > 0;
         dropped := old::text;
+        perform postrider.record_pruned('postrider.outbox'::regclass, latest);
         execute format('drop table %s', old);
         return;
     end loop;

@@ -120,6 +120,8 @@ grant update (exchange, routing_key, message_id, event_type, correlation_id, con
     on postrider.quarantine to postrider_operator;
 -- A message that is rebuilt from a corrected outbox row gets the hash of that row, so that the row is marked.
 grant update (row_key) on postrider.quarantine to postrider_operator;
+-- `postrider replay --id` records that it has sent a discarded event after all.
+grant update (revived) on postrider.quarantine to postrider_operator;
 -- A request that brings events along (`postrider replay`) is deleted as soon as it stands in the log.
 grant insert, delete on postrider.command to postrider_operator;
 

@@ -321,6 +321,7 @@ create table if not exists postrider.quarantine (
     due_at         timestamptz,
     replay_id      bigint,                  -- the replay that sent it: an id of postrider.command
     row_key        jsonb,                   -- as in postrider.receipt, while the outbox row waits for its mark
+    revived        jsonb,                   -- of a discarded event: for each destination, the last `replay --id` that sent it
     primary key (slot, commit_lsn, index)
 );
 
@@ -334,7 +335,7 @@ end if;
 -- Of a table that an earlier version made.
 if exists (select from pg_class c where c.relnamespace = to_regnamespace('postrider') and c.relname = 'quarantine'
     and not array(select attname::text from pg_attribute where attrelid = c.oid) @>
-        '{further, outbox_id, cause, due_at, replay_id, row_key}') then
+        '{further, outbox_id, cause, due_at, replay_id, row_key, revived}') then
     step := 'columns of the table postrider.quarantine';
     alter table postrider.quarantine
         add column if not exists further json,
@@ -342,7 +343,8 @@ if exists (select from pg_class c where c.relnamespace = to_regnamespace('postri
         add column if not exists cause text,
         add column if not exists due_at timestamptz,
         add column if not exists replay_id bigint,
-        add column if not exists row_key jsonb;
+        add column if not exists row_key jsonb,
+        add column if not exists revived jsonb;
 end if;
 
 -- A receipt says that the event of an outbox row was delivered or given up. The relay writes it before it acknowledges the
@@ -449,6 +451,74 @@ if not exists (select from pg_class where relnamespace = to_regnamespace('postri
     comment on table postrider.existing is
         'Internal: copies of outbox rows that no slot will stream. They are sent in order, before anything else.';
 end if;
+
+-- An event time does not show when its row was written. For an outbox without insert_order, pruning learns that from the row's
+-- transaction ID and this table.
+create table if not exists postrider.clock (
+    at         timestamptz primary key default clock_timestamp(),
+    below      xid8 not null default pg_snapshot_xmin(pg_current_snapshot()),  -- all earlier transactions had ended by then
+    written_by xid not null default pg_current_xact_id()::xid  -- differs from xmin in a copy, where "below" is meaningless
+);
+
+if not exists (select from pg_class where relnamespace = to_regnamespace('postrider') and relname = 'clock'
+    and (obj_description(oid, 'pg_class') is not null or not pg_has_role(relowner, 'usage'))) then
+    step := 'comment on the table postrider.clock';
+    comment on table postrider.clock is 'Internal: the transaction IDs of past times, which show how old a row is.';
+    -- After an upgrade, the event time alone decides about the existing rows, so that pruning does not pause.
+    insert into postrider.clock (at) select '-infinity' where exists (select from postrider.relay) and not exists (select from postrider.clock);
+end if;
+
+create table if not exists postrider.pruned (
+    outbox   text primary key,              -- the table's name, and its OID, which identifies it after a rename
+    relation oid not null,
+    latest   timestamptz not null           -- the latest time of a deleted event, as --since compares it
+);
+
+if not exists (select from pg_class where relnamespace = to_regnamespace('postrider') and relname = 'pruned'
+    and (obj_description(oid, 'pg_class') is not null or not pg_has_role(relowner, 'usage'))) then
+    step := 'comment on the table postrider.pruned';
+    comment on table postrider.pruned is 'Internal: how far each outbox table has been pruned, for replay and verify.';
+end if;
+
+-- Any role may prune or verify. Access still requires USAGE on the schema.
+grant select on postrider.clock to public;
+grant select on postrider.pruned to public;
+
+-- The function keeps 32 rows for each doubling of the age, so the table stays below a thousand rows. A caller cannot choose
+-- what is recorded.
+create or replace function postrider.record_time() returns void
+language plpgsql security definer set search_path = pg_catalog, pg_temp as $$
+begin
+    if not pg_try_advisory_xact_lock(hashtextextended('postrider clock', 0)) then
+        return;
+    end if;
+    insert into postrider.clock default values on conflict do nothing;
+    delete from postrider.clock where at in (
+        select s.at from (
+            select c.at, lead(c.at) over (order by c.at) as next from postrider.clock c where isfinite(c.at)) s,
+            power(2, floor(log(2, greatest(extract(epoch from now() - s.at), 1))) - 5) width
+        where floor(extract(epoch from s.at) / width) = floor(extract(epoch from s.next) / width));
+end
+$$;
+comment on function postrider.record_time is 'Internal: adds the present to postrider.clock, and thins out its old rows.';
+
+-- A call by a role that may not prune the table has no effect.
+create or replace function postrider.record_pruned(outbox_oid oid, event_time timestamptz) returns void
+language plpgsql strict security definer set search_path = pg_catalog, pg_temp as $$
+declare
+    caller name := coalesce(nullif(current_setting('role'), 'none'), session_user);
+begin
+    if has_table_privilege(caller, outbox_oid, 'delete') or outbox_oid = to_regclass('postrider.outbox')
+        and has_function_privilege(caller, to_regproc('postrider.drop_outbox_partition'), 'execute')
+    then
+        insert into postrider.pruned as p values (outbox_oid::regclass::text, outbox_oid, least(event_time, now()))
+        on conflict (outbox) do update set relation = excluded.relation, latest = greatest(p.latest, excluded.latest);
+    end if;
+end
+$$;
+comment on function postrider.record_pruned is 'Internal: records that events up to a time were deleted from an outbox table.';
+
+grant execute on function postrider.record_time, postrider.record_pruned to public;
 
 -- What is undelivered, by aggregate.
 if not exists (select from pg_class where relnamespace = to_regnamespace('postrider') and relname = 'quarantine_undelivered') then

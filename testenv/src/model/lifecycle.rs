@@ -125,7 +125,8 @@ mod tests {
             }
             after => after.map(name).unwrap_or_default(),
         }));
-        cells.push(if state.is_replayable() { "sends a copy" } else { "" }.to_owned());
+        let replay = if state == State::Discarded { "sends a copy with `--id`" } else { "sends a copy" };
+        cells.push(if state.is_replayable() { replay } else { "" }.to_owned());
         cells.push(
             if state.keeps_row() || state == State::Erased { "" } else { "deletes the row" }.to_owned(),
         );

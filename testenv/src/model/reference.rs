@@ -134,6 +134,8 @@ pub(super) struct Model {
     was_restored: bool,
     /// The outbox has a second table, which receives only unrelated events.
     has_second_table: bool,
+    /// `prune` has deleted a row, so no period of the model is complete.
+    was_pruned: bool,
     /// Outbox rows have been updated or rewritten, or the statistics that would show it are lost.
     may_have_changed_rows: bool,
     pub(super) report: Report,
@@ -154,6 +156,7 @@ impl Model {
             key: Key::Original,
             was_restored: false,
             has_second_table: false,
+            was_pruned: false,
             may_have_changed_rows: false,
             report: Report::default(),
             touched: BTreeSet::new(),

@@ -1,6 +1,7 @@
 //! Arguments of `postrider find`, `verify` and `erase`, and the filter that the first two share with `replay`.
 
 use clap::{ArgGroup, Args};
+use postrider_postgres::TableName;
 use postrider_relay::AggregateKey;
 use postrider_service::config::ConfigError;
 
@@ -73,6 +74,9 @@ pub struct Erase {
     /// Erase the events of this aggregate, such as customer/42 (repeatable)
     #[arg(long, value_name = "TYPE/ID", conflicts_with = "id")]
     pub(crate) aggregate: Vec<AggregateKey>,
+    /// Erase only from this one of the outbox tables
+    #[arg(long, value_name = "NAME")]
+    pub(crate) table: Option<TableName>,
     /// Confirm that the events can no longer be delivered, replayed or recovered
     #[arg(long)]
     pub(crate) yes: bool,
@@ -102,6 +106,9 @@ pub(crate) struct EventFilter {
     /// Select events before this time
     #[arg(long, value_name = "TIME", value_parser = time)]
     pub(crate) until: Option<Time>,
+    /// Select only from this one of the outbox tables
+    #[arg(long, value_name = "NAME")]
+    pub(crate) table: Option<TableName>,
     /// Select all events in the outbox
     #[arg(long, conflicts_with_all = ["id", "aggregate", "types", "since", "until"])]
     all: bool,
@@ -110,7 +117,7 @@ pub(crate) struct EventFilter {
 impl EventFilter {
     /// Fails unless a filter or `--all` was given.
     pub(crate) fn require(&self, action: &str) -> Result<(), ConfigError> {
-        let Self { id, aggregate, types, since, until, all } = self;
+        let Self { id, aggregate, types, since, until, all, .. } = self;
         if id.len() + aggregate.len() + types.len() > 0 || since.is_some() || until.is_some() || *all {
             return Ok(());
         }

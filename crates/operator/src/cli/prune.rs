@@ -9,7 +9,7 @@ use super::Output;
 
 #[derive(Debug, Args)]
 pub struct Prune {
-    /// The minimum age, such as 7d, by `occurred_at` or else by commit time
+    /// The minimum age, such as 7d, of both the event and its row
     #[arg(long, value_name = "AGE", value_parser = age)]
     pub older_than: Duration,
     /// Count the rows without deleting them

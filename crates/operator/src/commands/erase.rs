@@ -6,13 +6,13 @@ use std::time::{Duration, Instant};
 
 use postrider_postgres::preflight::Intent;
 use postrider_postgres::{Admin, Error, Reason, RelayTarget, preflight};
-use postrider_service::config::{Config, build};
+use postrider_service::config::Config;
 use postrider_service::output::table::{count, escape, escape_or_dash};
 use postrider_service::output::{notice, print, print_json, suggest};
 use serde::Serialize;
 
 use super::unread::UnreadJson;
-use super::{connect_to_relay, failure, selection, unconfirmed};
+use super::{connect_to_relay, exit_code, failure, selection, unconfirmed};
 use crate::cli::Erase;
 use crate::queries;
 use crate::queries::erase::{
@@ -53,6 +53,9 @@ struct ResultJson {
     /// Whether the relays in `behind` ignore the erasure of events that they have not stored.
     #[serde(skip)]
     is_ignored: bool,
+    /// Whether the role may not erase from `postrider.timer`.
+    #[serde(skip)]
+    keeps_timers: bool,
 }
 
 impl ResultJson {
@@ -71,6 +74,7 @@ impl ResultJson {
                 escape(&stored.undelivered_types.join(", "))
             ));
         }
+        let keeps_timers = timers.is_err();
         match timers {
             Err(Error::Stop(problem)) if problem.reason == Reason::Rights => {
                 notice(&format!(
@@ -81,7 +85,7 @@ impl ResultJson {
             timers => _ = rows.insert(TIMER.to_owned(), timers?),
         }
         let unread = UnreadJson::with_notices(Ok(selected.unread));
-        Ok(Self { rows, unread, unread_events: selected.unread_names, ..Self::default() })
+        Ok(Self { rows, unread, unread_events: selected.unread_names, keeps_timers, ..Self::default() })
     }
 }
 
@@ -90,7 +94,8 @@ pub async fn erase(config: &Config, args: &Erase) -> anyhow::Result<ExitCode> {
     selection::check_aggregates(config, &args.aggregate)?;
     let filter =
         EventFilter { ids: args.id.clone(), aggregates: args.aggregate.clone(), ..EventFilter::default() };
-    let (admin, target) = (connect_to_relay(config, Intent::UseTables).await?, build::target(config)?);
+    let target = selection::target(config, args.table.as_ref())?;
+    let admin = connect_to_relay(config, Intent::UseTables).await?;
     preflight::require_set_up(&admin).await?;
     let scope = Scope::read(&admin, &target).await?;
     if !scope.others.is_empty() {
@@ -135,7 +140,7 @@ pub async fn erase(config: &Config, args: &Erase) -> anyhow::Result<ExitCode> {
             "erased events cannot be delivered, replayed or recovered; nothing was erased, add --yes to confirm",
         )
     } else if behind.is_empty() {
-        ExitCode::SUCCESS
+        exit_code(!result.keeps_timers)
     } else if result.is_ignored {
         failure(&format!(
             "the relay {behind} has not caught up, so it may still publish or store some of these events; repeat the command \

@@ -7,7 +7,7 @@ pub(super) mod queues;
 use std::process::ExitCode;
 
 use postrider_relay::Position;
-use postrider_service::config::{Config, build};
+use postrider_service::config::Config;
 use postrider_service::output::payload::Payload;
 use postrider_service::output::table::{Table, count, escape, escape_or_dash, or_dash};
 use postrider_service::output::{notice, print, print_json, suggest};
@@ -104,7 +104,8 @@ fn with_replay(step: &str, id: &str) -> String {
 pub async fn find(config: &Config, args: &Find) -> anyhow::Result<ExitCode> {
     args.filter.require("find")?;
     selection::check_aggregates(config, &args.filter.aggregate)?;
-    let (target, admin) = (build::target(config)?, connect_to_relay(config, Intent::Read).await?);
+    let target = selection::target(config, args.filter.table.as_ref())?;
+    let admin = connect_to_relay(config, Intent::ReadTables).await?;
     let filter = selection::resolve(&admin, &target, &args.filter).await?;
     let (mut reader, mut mapped) = (RowReader::new(config, args.payload), Vec::new());
     let found = queries::find_events(

@@ -22,6 +22,9 @@ pub async fn prune(config: &Config, args: &Prune) -> anyhow::Result<ExitCode> {
         notice("nothing was deleted, because it is unknown which events have been delivered");
     })?;
     let limits = prune::Limits::read(&admin, &target, delivered).await?;
+    if args.yes {
+        prune::record_time(&admin).await?;
+    }
     let (mut tables, counts_only) = (Vec::new(), !args.yes);
     for table in target.tables() {
         let mut progress = Progress::begin("batches deleted", 1);
@@ -57,7 +60,7 @@ pub async fn prune(config: &Config, args: &Prune) -> anyhow::Result<ExitCode> {
 
 /// Formats the result for one table.
 fn line(pruned: &Pruned, counts_only: bool) -> String {
-    let Pruned { table, rows, partitions, waiting, quarantined, held_by } = pruned;
+    let Pruned { table, rows, partitions, waiting, quarantined, recent, held_by } = pruned;
     let verb = if counts_only { "would delete" } else { "deleted" };
     let mut parts = vec![format!("{}: {verb} {}", escape(table), count(*rows, "row"))];
     if !partitions.is_empty() {
@@ -75,6 +78,9 @@ fn line(pruned: &Pruned, counts_only: bool) -> String {
     if *quarantined > 0 {
         let events = if *quarantined == 1 { "event is" } else { "events are" };
         parts.push(format!("kept {} whose {events} in quarantine", count(*quarantined, "old row")));
+    }
+    if *recent > 0 {
+        parts.push(format!("kept {} that may have been written within --older-than", count(*recent, "row")));
     }
     parts.extend_from_slice(held_by);
     parts.join("; ")

@@ -2,6 +2,7 @@
 //!
 //! Rows are fetched and printed in pages, so memory use does not depend on the size of the table.
 
+mod named;
 mod request;
 mod scheduled;
 mod show;
@@ -14,10 +15,11 @@ use postrider_postgres::quarantine::view;
 use postrider_postgres::{Admin, Filter, ParkedEvent, preflight};
 use postrider_relay::{OperatorAction, Position};
 use postrider_service::config::{Config, build};
-use postrider_service::output::table::{Table, escape, escape_or_dash, or_dash, size_cell};
+use postrider_service::output::table::{Table, count, escape, escape_or_dash, or_dash, size_cell};
 use postrider_service::output::{JsonArray, notice, print};
 
-use super::{connect_to_relay, remap, selection};
+use self::named::Unmatched;
+use super::{connect_to_relay, failure, remap, selection};
 use crate::{cli, queries};
 
 pub use scheduled::scheduled;
@@ -30,11 +32,19 @@ pub async fn quarantine(config: &Config, command: &cli::Quarantine) -> anyhow::R
         let intent = if remap { Intent::UseTables } else { Intent::ChangeRelay };
         let admin = connect_for(config, &filter, intent).await?;
         let target = build::target(config)?;
+        let unmatched = Unmatched::find(&admin, slot, &filter, named::states(action)).await?;
+        let mut unchanged = 0;
         if remap {
-            remap::remap(&admin, config, &queries::retried_positions(&admin, slot, &filter).await?).await?;
+            let positions = queries::retried_positions(&admin, slot, &filter).await?;
+            unchanged = positions.len() as u64 - remap::remap(&admin, config, &positions).await?;
         }
         let submitted = queries::submit(&admin, slot, action, &filter).await?;
-        request::report(&admin, &target, action, &filter, &submitted, args).await
+        let code =
+            unmatched.report(request::report(&admin, &target, action, &filter, &submitted, args).await?);
+        if unchanged > 0 {
+            return Ok(failure(&format!("--remap has not rebuilt {}", count(unchanged, "event"))));
+        }
+        anyhow::Ok(code)
     };
     match command {
         cli::Quarantine::List(args) => {
@@ -49,7 +59,11 @@ pub async fn quarantine(config: &Config, command: &cli::Quarantine) -> anyhow::R
         cli::Quarantine::Discard { args, yes: false } => {
             let filter = args.filter("discard")?;
             let admin = connect_for(config, &filter, Intent::ChangeRelay).await?;
-            request::preview_discard(&admin, &build::target(config)?, &filter, args.output.json).await
+            let unmatched =
+                Unmatched::find(&admin, slot, &filter, named::states(OperatorAction::Discard)).await?;
+            Ok(unmatched.report(
+                request::preview_discard(&admin, &build::target(config)?, &filter, args.output.json).await?,
+            ))
         }
     }
 }

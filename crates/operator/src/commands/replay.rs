@@ -1,5 +1,6 @@
 //! `postrider replay`: asks the relay to publish outbox rows again with their original ids.
 
+mod choice;
 mod submission;
 mod window;
 
@@ -7,22 +8,19 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use postrider_postgres::preflight::Intent;
-use postrider_postgres::prune::oldest_partition;
 use postrider_postgres::{Admin, RelayTarget, Source, preflight};
-use postrider_relay::{Reason, RowFilter};
-use postrider_service::config::{Config, build};
-use postrider_service::output::progress::Progress;
+use postrider_relay::Reason;
+use postrider_service::config::Config;
 use postrider_service::output::table::count;
 use postrider_service::output::{notice, print, print_json};
 use serde::Serialize;
 
+use self::choice::Choice;
 use self::submission::{Interruption, Submission};
 use self::window::Window;
-use super::backfill::APPROXIMATE_ORDER;
 use super::{connect_to_relay, exit_code, selection};
 use crate::cli::Replay;
 use crate::queries;
-use crate::queries::replay::ReplayPlan;
 
 /// How long submission may stall with `--no-wait`.
 const SUBMIT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -36,8 +34,12 @@ struct ResultJson {
     filtered: usize,
     /// The number of events skipped because `scheduled cancel` has cancelled them.
     withdrawn: usize,
-    /// The number of matching events that an operator has discarded. They are sent like the others.
+    /// The number of events skipped because an operator has discarded them.
     discarded: usize,
+    /// The values of `--id` whose events are not among the matching ones.
+    unsent_ids: Vec<String>,
+    /// The time of the latest pruned event, unless that is before the period.
+    pruned_until: Option<String>,
     /// The number of matching events whose rows were deleted before they could be submitted.
     missing: u64,
     /// The number of requests submitted: 0 with `--dry-run`, and less than `events` if rows were deleted
@@ -68,64 +70,27 @@ struct ResultJson {
 pub async fn replay(config: &Config, replay: &Replay) -> anyhow::Result<ExitCode> {
     replay.filter.require("replay")?;
     selection::check_aggregates(config, &replay.filter.aggregate)?;
-    let (target, admin) = (build::target(config)?, connect_to_relay(config, Intent::UseTables).await?);
+    let target = selection::target(config, replay.filter.table.as_ref())?;
+    let admin = connect_to_relay(config, Intent::UseTables).await?;
     preflight::require_set_up(&admin).await?;
-    let (found, output) = select(&admin, &target, config, replay).await?;
-    if found.is_empty() || replay.dry_run {
-        if replay.output.json {
-            return print_json(&output);
-        }
-        print(&format!("{} in the outbox\n", count(found.len() as u64, "event")))?;
-        return Ok(ExitCode::SUCCESS);
+    let (choice, output) = Box::pin(choice::choose(&admin, &target, config, replay)).await?;
+    if !choice.plan.is_empty() && !replay.dry_run {
+        return send(&admin, &target, config, replay, choice, output).await;
     }
-    send(&admin, &target, config, replay, &found, output).await
+    if replay.output.json {
+        print_json(&output)?;
+    } else {
+        print(&format!("{} in the outbox\n", count(choice.plan.len() as u64, "event")))?;
+    }
+    Ok(report(&choice.problems))
 }
 
-/// Finds the events to send and says which are left out. Returns them with the counts of the selection.
-async fn select(
-    admin: &Admin,
-    target: &RelayTarget,
-    config: &Config,
-    replay: &Replay,
-) -> anyhow::Result<(ReplayPlan, ResultJson)> {
-    let filter = selection::resolve(admin, target, &replay.filter).await?;
-    let mut found = queries::plan_replay_of(admin, target, &config.outbox.columns(), &filter).await?;
-    let filtered = match RowFilter::new(build::mapping(config)) {
-        Some(only) if !replay.include_filtered => {
-            let mut progress = Progress::begin("rows compared with outbox.only", found.len() as u64);
-            found.apply_filter(admin, &only, &mut |done| progress.set_done(done)).await?
-        }
-        _ => 0,
-    };
-    let mut progress = Progress::begin("events checked for decisions", found.len() as u64);
-    let (withdrawn, discarded) =
-        found.apply_decisions(admin, target, &mut |done| progress.set_done(done)).await?;
-    drop(progress);
-    if discarded > 0 {
-        notice(&format!(
-            "the selection includes {}, which a replay sends after all",
-            count(discarded as u64, "discarded event")
-        ));
+/// Prints the problems, and returns the exit code.
+fn report(problems: &[String]) -> ExitCode {
+    for problem in problems {
+        notice(problem);
     }
-    if found.is_order_approximate() {
-        notice(APPROXIMATE_ORDER);
-    }
-    if filter.ids.is_empty() || found.len() < filter.ids.len() {
-        warn_about_dropped_timers(admin, target).await?;
-    }
-    if !replay.output.json {
-        print_skipped(filtered, withdrawn)?;
-    }
-    let output = ResultJson {
-        events: found.len(),
-        filtered,
-        withdrawn,
-        discarded,
-        since: filter.since,
-        until: filter.until,
-        ..ResultJson::default()
-    };
-    Ok((found, output))
+    exit_code(problems.is_empty())
 }
 
 /// Submits the requests, waits unless `--no-wait` is given, and completes and prints `output`.
@@ -134,7 +99,7 @@ async fn send(
     target: &RelayTarget,
     config: &Config,
     replay: &Replay,
-    found: &ReplayPlan,
+    Choice { plan, decisions, mut problems }: Choice,
     mut output: ResultJson,
 ) -> anyhow::Result<ExitCode> {
     queries::check_relay_reads_requests(admin, target).await?;
@@ -143,7 +108,7 @@ async fn send(
     let wait = replay.waiting.limit();
     let id = queries::start_replay(admin, target.slot()).await?;
     let mut submission = Submission::new(admin, target, id, window, wait.unwrap_or(SUBMIT_TIMEOUT))?;
-    let mut interruption = submission.submit(found, replay.destination()).await?;
+    let mut interruption = submission.submit(&plan, replay.destination()).await?;
     (output.asked, output.end_lsn) = (submission.asked, Some(submission.end.to_string()));
     output.missing = submission.rows as u64 - submission.asked;
     let mut parked = Vec::new();
@@ -163,22 +128,24 @@ async fn send(
         output.unrouted = Some(submission.unrouted);
     }
     output.cancelled = interruption == Some(Interruption::Cancelled);
+    if !output.cancelled && !decisions.revive(admin, target.slot(), replay.destination(), id).await? {
+        notice(
+            "replays without --id will still skip the discarded events; postrider init allows operators to record their revival",
+        );
+    }
     if replay.output.json {
         print_json(&output)?;
     }
     // These problems can also accompany an interruption.
-    let mut problems = Vec::from_iter(explain_parked(&parked, replay));
+    problems.extend(explain_parked(&parked, replay));
     problems.extend(explain_unsent(&output, &submission));
     match interruption {
         Some(interruption) => {
-            problems.push(explain(admin, target, &submission, interruption, found.len()).await);
+            problems.push(explain(admin, target, &submission, interruption, plan.len()).await);
         }
         None => problems.extend(conclude(&output, &submission, replay, problems.is_empty())?),
     }
-    for problem in &problems {
-        notice(problem);
-    }
-    Ok(exit_code(problems.is_empty()))
+    Ok(report(&problems))
 }
 
 /// How far the requests may be ahead of the relay. Without a relay there is no pace to keep.
@@ -188,28 +155,6 @@ async fn window(admin: &Admin, target: &RelayTarget, config: &Config) -> anyhow:
     } else {
         Window::new(usize::MAX, usize::MAX)
     })
-}
-
-async fn warn_about_dropped_timers(admin: &Admin, target: &RelayTarget) -> anyhow::Result<()> {
-    if let Some(day) = oldest_partition(admin, target).await? {
-        notice(&format!(
-            "timers that were set before {day} may be missing even if they fired later, because a timer's row is dropped \
-             with its daily partition"
-        ));
-    }
-    Ok(())
-}
-
-fn print_skipped(filtered: usize, cancelled: usize) -> anyhow::Result<()> {
-    if filtered > 0 {
-        print(&format!(
-            "rows skipped by outbox.only: {filtered} (add --include-filtered to publish them)\n"
-        ))?;
-    }
-    if cancelled > 0 {
-        print(&format!("rows skipped because their events are cancelled: {cancelled}\n"))?;
-    }
-    Ok(())
 }
 
 /// Says how to send the copies that were quarantined. `parked` has their number for each reason.
@@ -249,7 +194,8 @@ fn explain_unsent(output: &ResultJson, submission: &Submission<'_>) -> Vec<Strin
     problems
 }
 
-/// Prints the result of a replay that was not interrupted, and returns the problem if events reached no queue.
+/// Prints the result of a replay that was not interrupted, and returns the problem if events reached no queue, or if a named
+/// one was cancelled.
 fn conclude(
     output: &ResultJson,
     submission: &Submission<'_>,
@@ -264,10 +210,14 @@ fn conclude(
     // Another exchange is expected to route only the events that its consumers want.
     let problem = (unrouted > 0 && (replay.exchange.is_none() || unrouted == output.asked))
         .then(|| format!("{events} reached no queue: bind one, and replay again"));
+    let Submission { scheduled, dropped, .. } = *submission;
+    let problem = problem.or_else(|| {
+        (dropped > 0 && !replay.filter.id.is_empty())
+            .then(|| format!("--id names {}", count(dropped, "cancelled event")))
+    });
     if output.settled.is_none() || replay.output.json {
         return Ok(problem);
     }
-    let Submission { scheduled, dropped, .. } = *submission;
     if unrouted > 0 {
         print(&format!("events that the exchange routed to no queue: {unrouted} of {}\n", output.asked))?;
     }
@@ -280,7 +230,7 @@ fn conclude(
         print(&format!("cancelled events, which were not sent: {dropped}\n"))?;
     }
     if is_complete && problem.is_none() {
-        let is_all = unrouted + scheduled + dropped == 0 && output.withdrawn == 0;
+        let is_all = unrouted + scheduled + dropped == 0 && output.withdrawn + output.discarded == 0;
         print(if is_all { "all events were delivered\n" } else { "all other events were delivered\n" })?;
     }
     Ok(problem)

@@ -1,8 +1,11 @@
 //! Turns the filter options of `find` and `replay` into a query, and maps the rows that it selects.
 
-use postrider_postgres::{Admin, RelayTarget};
+use std::collections::HashSet;
+
+use postrider_postgres::quarantine::spellings::canonical_uuid;
+use postrider_postgres::{Admin, RelayTarget, TableName};
 use postrider_relay::{AggregateKey, EventRow, Frame, Item, KeyColumns, Mapper, MappingSettings, Position};
-use postrider_service::config::{Config, ConfigError};
+use postrider_service::config::{Config, ConfigError, build};
 use postrider_service::output::notice;
 
 use crate::queries::events::{EventFilter, OutboxRow};
@@ -19,6 +22,20 @@ pub(super) fn check_aggregates(config: &Config, keys: &[AggregateKey]) -> Result
              an aggregate; look up their ids in the outbox table, and pass them with --id"
         )))
     })
+}
+
+/// The configured relay, with all its tables or only with that of `--table`.
+pub(super) fn target(config: &Config, table: Option<&TableName>) -> anyhow::Result<RelayTarget> {
+    let target = build::target(config)?;
+    match table {
+        None => Ok(target),
+        Some(table) if target.tables().contains(table) => {
+            Ok(target.for_relay(target.slot(), None, vec![table.clone()]))
+        }
+        Some(table) => {
+            Err(ConfigError(format!("select the table {table}: outbox.table does not list it")).into())
+        }
+    }
 }
 
 /// Evaluates `--since` and `--until`, and prints how they were understood.
@@ -55,6 +72,36 @@ pub(super) async fn resolve(
         since,
         until,
     })
+}
+
+/// The values of `--id` for which no row has been found yet.
+#[derive(Default)]
+pub(super) struct WantedIds {
+    given: Vec<String>,
+    found: HashSet<String>,
+}
+
+impl WantedIds {
+    pub(super) fn new(ids: &[String]) -> Self {
+        Self { given: ids.to_vec(), found: HashSet::new() }
+    }
+
+    /// Notes the id of a selected row, as PostgreSQL prints it.
+    pub(super) fn note(&mut self, id: Option<&str>) {
+        if !self.given.is_empty() {
+            self.found.extend(id.map(|id| id.trim_end().to_owned()));
+        }
+    }
+
+    /// The ids that no row has had, in the spelling in which they were given.
+    pub(super) fn missing(&self) -> Vec<String> {
+        let is_found = |id: &String| {
+            let number = id.parse::<i64>().ok().map(|number| number.to_string());
+            let spellings = [Some(id.trim_end().to_owned()), canonical_uuid(id), number];
+            spellings.iter().flatten().any(|id| self.found.contains(id))
+        };
+        self.given.iter().filter(|id| !is_found(id)).cloned().collect()
+    }
 }
 
 /// Maps outbox rows as the relay does.

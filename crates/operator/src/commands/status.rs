@@ -251,10 +251,11 @@ pub(super) async fn local_relay_status(config: &Config) -> Result<status::Status
     }
     // This command may have the management API even if the relay does not.
     if let Some(paused) = relay.paused.as_mut().filter(|paused| paused.queues.is_empty())
-        && let Some((exchange, routing_key)) = paused.route_to_queue()
+        && let Some(exchange) = paused.exchange_of_queue()
         && let Some(finder) = QueueFinder::new(config)
     {
-        paused.queues = finder.find(exchange, routing_key).await.unwrap_or_default();
+        paused.queues = finder.find(exchange, paused.routing_key.as_deref()).await.unwrap_or_default();
+        paused.has_management = true;
     }
     Ok(relay)
 }

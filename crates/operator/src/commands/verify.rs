@@ -16,8 +16,9 @@ mod verdict;
 use std::process::ExitCode;
 use std::time::Duration;
 
+use postrider_postgres::connect::sqlstate::Operation;
 use postrider_postgres::preflight::{self, Intent};
-use postrider_postgres::{Admin, Marking, RelayTarget, findings};
+use postrider_postgres::{Admin, Marking, RelayTarget, findings, prune};
 use postrider_rabbitmq::{QueueLength, queue_length};
 use postrider_service::config::{Config, ConfigError, Loaded, SecretUrl, build};
 use postrider_service::output::progress::Progress;
@@ -43,7 +44,8 @@ pub async fn verify(loaded: &Loaded, args: &Verify) -> anyhow::Result<ExitCode> 
     let config = &loaded.config;
     selection::check_aggregates(config, &args.filter.aggregate)?;
     check_settings(config)?;
-    let (target, admin) = (build::target(config)?, connect_to_relay(config, Intent::Read).await?);
+    let target = selection::target(config, args.filter.table.as_ref())?;
+    let admin = connect_to_relay(config, Intent::ReadTables).await?;
     check_relay(&admin, &target).await?;
     let inbox_admin = match args.inbox_url.as_deref().or(loaded.inbox_url.as_ref().map(SecretUrl::expose)) {
         Some(url) => inbox::connect(url).await?,
@@ -90,7 +92,7 @@ pub async fn verify(loaded: &Loaded, args: &Verify) -> anyhow::Result<ExitCode> 
     }
     drop(progress);
 
-    let outcome = comparison.finish();
+    let mut outcome = comparison.finish();
     if !outcome.doubts.is_empty() {
         return Err(refusal(&outcome.doubts.join(". Also, ")).into());
     }
@@ -98,6 +100,8 @@ pub async fn verify(loaded: &Loaded, args: &Verify) -> anyhow::Result<ExitCode> 
         Some(name) => read_length(config, name).await,
         None => None,
     };
+    // This comes last, so that it includes the rows that were pruned during the comparison.
+    outcome.pruned_until = pruned_until(&admin, &target, filter.since.as_deref()).await?;
     let period = (filter.since, filter.until.or(default_until));
     let mut report = Box::pin(Report::new(outcome, loaded, args, &scan, queue, period)).await?;
     if config.rabbitmq.management_url.is_some() {
@@ -117,6 +121,22 @@ pub async fn verify(loaded: &Loaded, args: &Verify) -> anyhow::Result<ExitCode> 
         None => {}
     }
     Ok(exit_code(report.passes()))
+}
+
+/// The time of the latest pruned event, if that is within the period. The time of the relay's set-up begins no period: it only
+/// leaves out the rows that are older than the relay.
+async fn pruned_until(
+    admin: &Admin,
+    target: &RelayTarget,
+    since: Option<&str>,
+) -> anyhow::Result<Option<String>> {
+    let Some(since) = since else { return Ok(None) };
+    let is_set_up = "select from postrider.relay where slot = $1 and $2::timestamptz in (created_at, date_trunc('second', created_at))";
+    if admin.exists("read the relay's record", Operation::Operate, is_set_up, &[target.slot(), since]).await?
+    {
+        return Ok(None);
+    }
+    Ok(prune::pruned_until(admin, target, since).await?)
 }
 
 async fn describe_default_until(scan: &Scan<'_>, until: &str) -> anyhow::Result<()> {

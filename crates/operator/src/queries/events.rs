@@ -37,6 +37,14 @@ pub struct OutboxRow {
 }
 
 impl OutboxRow {
+    /// A row of `outbox` whose values were selected with [`Outbox::bytes`].
+    pub(super) fn of_cells(outbox: &Outbox, cells: &[Option<&[u8]>]) -> Self {
+        let names: Vec<_> = outbox.names().map(str::as_bytes).collect();
+        let types: Vec<_> = outbox.columns.iter().map(|column| column.type_id).collect();
+        let frames = [frames::relation(outbox.oid, &names, &types), frames::insert(outbox.oid, cells)];
+        Self { frames, id: None, time_us: None }
+    }
+
     /// A row of `table` with these text columns.
     pub(crate) fn of_texts(table: &TableName, columns: &[(&str, &str)]) -> Self {
         const TEXT: u32 = 25;
@@ -226,13 +234,8 @@ pub(super) async fn read_rows<T>(
     source::create_helper_functions(admin, what, statement).await?;
     let read = |row: &tokio_postgres::Row| {
         let outbox = outboxes.iter().find(|outbox| outbox.oid == row.get::<_, u32>("outbox"))?;
-        let names: Vec<_> = outbox.names().map(str::as_bytes).collect();
-        let types: Vec<_> = outbox.columns.iter().map(|column| column.type_id).collect();
-        let frames = [
-            frames::relation(outbox.oid, &names, &types),
-            frames::insert(outbox.oid, &row.get::<_, Vec<_>>("cells")),
-        ];
-        Some(OutboxRow { frames, id: row.get("id_text"), time_us: row.get("time_us") })
+        let cells = OutboxRow::of_cells(outbox, &row.get::<_, Vec<_>>("cells"));
+        Some(OutboxRow { id: row.get("id_text"), time_us: row.get("time_us"), ..cells })
     };
     let mut kept = Vec::new();
     let query = admin.client().for_each_row(statement, |result| {

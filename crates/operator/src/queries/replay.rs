@@ -5,7 +5,9 @@
 //! the copy of the payload exists only in the WAL or in `postrider.captured`.
 
 pub(crate) mod control;
+pub(crate) mod decisions;
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
@@ -16,10 +18,8 @@ use postrider_postgres::outbox_table::Outbox;
 use postrider_postgres::quarantine::CANCELLED;
 use postrider_postgres::quarantine::view::SCAN_TIMEOUT;
 use postrider_postgres::source::backfill::order;
-use postrider_postgres::source::backfill::records::Records;
 use postrider_postgres::sql::quote::comma_list;
-use postrider_postgres::sql::state::IS_DECISION;
-use postrider_postgres::sql::state::RowState::{Cancelled, Discarded, Scheduled};
+use postrider_postgres::sql::state::RowState::Scheduled;
 use postrider_postgres::{Admin, Error, FatalProblem, Reason, RelayTarget, TableName, literal, source};
 use postrider_relay::{Columns, Lsn, Role, RowFilter};
 use tokio::sync::Mutex;
@@ -72,7 +72,7 @@ pub(crate) async fn submit_replay_rows(
     id: i64,
 ) -> Result<u64, Error> {
     let what = "submit the replay requests";
-    let statement = insert_statement(target, plan, to, id);
+    let statement = insert_statement(target, plan, rows, to, id);
     admin.begin(what).await?;
     let inserted = query_locations(admin, what, &statement, rows).await?;
     let ids: Vec<i64> = inserted.iter().map(|row| row.get("id")).collect();
@@ -96,17 +96,27 @@ pub(crate) async fn parked_replay_rows(
 }
 
 /// Builds the INSERT of the requests, for [`query_locations`].
-fn insert_statement(target: &RelayTarget, plan: &ReplayPlan, to: ReplayTo<'_>, id: i64) -> String {
+fn insert_statement(
+    target: &RelayTarget,
+    plan: &ReplayPlan,
+    rows: &[RowLocation],
+    to: ReplayTo<'_>,
+    id: i64,
+) -> String {
     let destination = match to {
         ReplayTo::OwnRoute => "'exchange', null".to_owned(),
         ReplayTo::Exchange(name) => format!("'exchange', {}", literal(name)),
         ReplayTo::Queue(name) => format!("'exchange', '', 'queue', {}", literal(name)),
     };
+    let limit = |row: &RowLocation| {
+        plan.message_limits.get(&row.index).map_or("null".to_owned(), ToString::to_string)
+    };
+    let limits = comma_list(rows.iter().map(limit));
     let table = |outbox: &Outbox| {
         let TableName { schema, table } = &outbox.name;
         format!(
             "select e.at, jsonb_build_object('id', {id}, 'slot', {}, 'table', jsonb_build_array({}, {}),
-               {destination}, 'fired', {}, 'columns', (
+               {destination}, 'messages', (array[{limits}]::integer[])[e.at], 'fired', {}, 'columns', (
                  select jsonb_agg(jsonb_build_array(c.name, c.type, c.cell) order by c.at)
                  from unnest(array[{}]::text[], array[{}]::bigint[], {}) with ordinality c(name, type, cell, at)))
                as argument
@@ -161,6 +171,8 @@ pub struct ReplayPlan {
     cursor: Option<Arc<AssertUnwindSafe<Mutex<Admin>>>>,
     /// For each row of the cursor, whether it is left out.
     is_removed: Vec<bool>,
+    /// For the rows of the cursor whose later messages were discarded, the number of the others.
+    message_limits: BTreeMap<usize, usize>,
     len: usize,
     is_order_approximate: bool,
 }
@@ -207,6 +219,7 @@ impl ReplayPlan {
             outboxes,
             cursor: Some(Arc::new(AssertUnwindSafe(Mutex::new(holder)))),
             is_removed: vec![false; len],
+            message_limits: BTreeMap::new(),
             len,
             is_order_approximate: first.is_some_and(|row| row.get("approximate")),
         })
@@ -244,6 +257,15 @@ impl ReplayPlan {
         Ok(rows.map(|(index, row)| RowLocation::read(index, row)).collect())
     }
 
+    /// Returns the ids of the selected rows.
+    pub(crate) async fn ids(&self) -> Result<Vec<String>, Error> {
+        let mut ids = Vec::new();
+        for number in 0..self.pages() {
+            ids.extend(self.page(number).await?.into_iter().filter_map(|row| row.id));
+        }
+        Ok(ids)
+    }
+
     /// Returns the size of each of these rows, as text. A deleted row has size 0.
     pub async fn sizes(&self, admin: &Admin, rows: &[RowLocation]) -> Result<Vec<usize>, Error> {
         let mut sizes = vec![0; rows.len()];
@@ -268,7 +290,7 @@ impl ReplayPlan {
             filtered.columns.retain(|column| filter.reads(&column.name));
             Some(format!("{} as cells", filtered.bytes(admin.encoding())))
         };
-        let is_rejected = |outbox: &Outbox, row: &Row| {
+        let is_rejected = |outbox: &Outbox, _: usize, row: &Row| {
             let columns = outbox.columns.iter().filter(|column| filter.reads(&column.name));
             let columns: Vec<_> = columns.map(|column| (&*column.name, column.type_id)).collect();
             !filter.matches(&columns, &row.get::<_, Vec<_>>("cells"))
@@ -276,42 +298,14 @@ impl ReplayPlan {
         self.remove_if(admin, "apply outbox.only", read, is_rejected, on_progress).await
     }
 
-    /// Removes the events that an operator has cancelled. Returns their number, and the number of discarded events, which
-    /// stay in the plan.
-    pub(crate) async fn apply_decisions(
-        &mut self,
-        admin: &Admin,
-        target: &RelayTarget,
-        on_progress: &mut (dyn FnMut(u64) + Send),
-    ) -> Result<(usize, usize), Error> {
-        let Some(records) = Records::of(admin, target).await? else { return Ok((0, 0)) };
-        // Events that the application has cancelled are not excluded here, because each copy is checked before it is
-        // sent. The relay may not have marked their rows yet, so excluding them would make the counts depend on its progress.
-        let read = |outbox: &Outbox| {
-            Some(format!(
-                "(select every(q.state = {Cancelled}) {} and {IS_DECISION}
-                    and (q.state = {Discarded} or q.changed_by is not null)) as is_cancelled",
-                records.of_row(outbox)?
-            ))
-        };
-        let mut discarded = 0;
-        let is_cancelled = |_: &Outbox, row: &Row| {
-            let is_cancelled: Option<bool> = row.get("is_cancelled");
-            discarded += usize::from(is_cancelled == Some(false));
-            is_cancelled == Some(true)
-        };
-        let cancelled =
-            self.remove_if(admin, "look for discarded events", read, is_cancelled, on_progress).await?;
-        Ok((cancelled, discarded))
-    }
-
     /// Reads a select list for each row, removes the rows for which `is_unwanted` holds, and returns their number.
+    /// `is_unwanted` also gets the row's place in the plan.
     async fn remove_if(
         &mut self,
         admin: &Admin,
         what: &str,
         columns: impl Fn(&Outbox) -> Option<String>,
-        mut is_unwanted: impl FnMut(&Outbox, &Row) -> bool,
+        mut is_unwanted: impl FnMut(&Outbox, usize, &Row) -> bool,
         on_progress: &mut (dyn FnMut(u64) + Send),
     ) -> Result<usize, Error> {
         let (before, mut examined) = (self.len, 0);
@@ -320,7 +314,7 @@ impl ReplayPlan {
             for outbox in &self.outboxes {
                 let Some(columns) = columns(outbox) else { continue };
                 for (at, row) in select_at(admin, what, outbox, &columns, &rows).await? {
-                    if is_unwanted(outbox, &row) {
+                    if is_unwanted(outbox, rows[at].index, &row) {
                         self.is_removed[rows[at].index] = true;
                         self.len -= 1;
                     }

@@ -18,8 +18,10 @@ use crate::sql::target::{RelayTarget, TableName};
 /// What a command is about to do. This decides whether a mismatch is a warning or an error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Intent {
-    /// It changes nothing.
+    /// It changes nothing, and does not depend on the outbox tables.
     Read,
+    /// It changes nothing, but its answer must cover all outbox tables.
+    ReadTables,
     /// It changes the relay's slot or stored events, and does not depend on the outbox tables.
     ChangeRelay,
     /// It deletes rows of the configured tables, or passes them to the relay.
@@ -40,6 +42,8 @@ pub struct RecordedRelay {
     pub listed: Vec<TableName>,
     /// The other existing tables that it reads.
     pub unlisted: Vec<TableName>,
+    /// The tables of its outbox that the configuration lacks. A table that `init` has removed is not among them.
+    omitted: Vec<TableName>,
     /// Whether anything is known about its tables.
     pub has_tables: bool,
     /// Whether its publication names a configured table.
@@ -61,7 +65,7 @@ pub struct RecordedRelays {
 }
 
 /// Returns a warning for each setting that differs from the database's record. Fails if `postgres.slot` names the relay of
-/// another outbox, and the command would misroute or lose its events.
+/// another outbox, and the command would misroute or lose its events, or if the command would overlook one of the relay's tables.
 pub async fn check_configuration(
     admin: &Admin,
     target: &RelayTarget,
@@ -93,6 +97,7 @@ impl RecordedRelays {
             publication: row.get("publication"),
             listed: names(row, "listed"),
             unlisted: names(row, "unlisted"),
+            omitted: names(row, "omitted"),
             has_tables: row.get("has_tables"),
             publishes_configured: row.get("publishes_configured"),
             publishes_all: row.get("publishes_all"),
@@ -131,6 +136,9 @@ impl RecordedRelays {
         if self.must_refuse(relay, target, intent) {
             return Err(self.other_outbox(relay, target));
         }
+        if matches!(intent, Intent::ReadTables | Intent::UseTables) && !relay.omitted.is_empty() {
+            return Err(omitted_tables(relay, target));
+        }
         Ok(unlisted_tables(relay).into_iter().chain(other_publication(relay, target)).collect())
     }
 
@@ -142,7 +150,7 @@ impl RecordedRelays {
         }
         let has_reader = self.readers().next().is_some();
         match intent {
-            Intent::Read => false,
+            Intent::Read | Intent::ReadTables => false,
             // An operator may leave out the [outbox] section for these commands.
             Intent::ChangeRelay => has_reader || !is_default,
             Intent::UseTables => true,
@@ -232,6 +240,19 @@ fn moving_statement(relay: &RecordedRelay, target: &RelayTarget) -> Option<Strin
             comma_list(target.tables())
         )
     })
+}
+
+fn omitted_tables(relay: &RecordedRelay, target: &RelayTarget) -> FatalProblem {
+    let what = format!(
+        "the relay {} also has {}, which outbox.table does not list",
+        relay.slot,
+        comma_list(&relay.omitted)
+    );
+    let why = "the command would overlook those events; use the relay's configuration, and --table to select one table; if a table \
+        is being removed, first run postrider init with the configuration that omits it";
+    // If the relay reads no configured table, the configuration may be that of another service.
+    let all = relay.listed.first().map(|_| comma_list(target.tables().iter().chain(&relay.omitted)));
+    FatalProblem::new(Reason::NoTable, what, why).fixes(all.map(|all| format!("set outbox.table = {all:?}")))
 }
 
 fn unlisted_tables(relay: &RecordedRelay) -> Option<FatalProblem> {

@@ -13,6 +13,7 @@ use crate::connect::admin::Admin;
 use crate::connect::sqlstate::Operation;
 use crate::error::{Error, FatalProblem, Reason};
 use crate::outbox_table::Outbox;
+use crate::preflight::coverage::full_xid;
 use crate::source;
 use crate::sql::quote::{comma_list, double_quoted, literal, quoted};
 use crate::sql::state::RowState::{Cancelled, Scheduled};
@@ -40,8 +41,10 @@ pub(super) const BATCHES_MAX: usize = 20_000;
 /// SQL conditions on the row `o`.
 #[derive(Default)]
 pub(super) struct Conditions {
-    /// The row is older than the retention period.
+    /// The event is older than the retention period.
     pub(super) old: String,
+    /// The row was written before the retention period.
+    pub(super) written: String,
     /// The relay no longer needs the row to deliver its event.
     pub(super) passed: String,
     /// The event is waiting in the quarantine.
@@ -51,7 +54,8 @@ pub(super) struct Conditions {
 impl Conditions {
     /// The row may be deleted. An index cannot serve this condition, so it does not compete with a list of locations.
     pub(super) fn is_deletable(&self) -> String {
-        format!("({} and {} and not ({})) is true", self.old, self.passed, self.quarantined)
+        let Self { old, written, passed, quarantined } = self;
+        format!("({old} and {written} and {passed} and not ({quarantined})) is true")
     }
 }
 
@@ -87,6 +91,8 @@ pub(super) struct Facts {
     pub(super) cutoff: String,
     /// Whether `track_commit_timestamp` is on.
     tracks_commits: bool,
+    /// Whether the schema has `postrider.clock` and `postrider.pruned`, which release 0.14.0 has added.
+    keeps_history: bool,
     /// Whether this is the table of `sql/outbox_partitioned.sql`.
     pub(super) daily_partitions: bool,
     /// The OID of the default partition, or 0.
@@ -111,6 +117,7 @@ impl Facts {
             is_indexed: row.get("is_indexed"),
             cutoff: format!("timestamptz {}", literal(row.get("cutoff"))),
             tracks_commits: row.get("tracks_commits"),
+            keeps_history: row.get("keeps_history"),
             daily_partitions: row.get("daily_partitions"),
             default_partition: row.get("default_partition"),
         }))
@@ -151,10 +158,38 @@ impl Facts {
         })
     }
 
-    /// A query for the old rows. Its first row counts those that are `deletable`, `waiting` for a relay and `quarantined`.
+    /// An SQL condition that holds if the row `o` was written before the retention period, by the best evidence that it has. An
+    /// import writes rows whose event times are old.
+    pub(super) fn written(&self, outbox: &Outbox, retention: &Retention) -> String {
+        if retention.older_than.is_zero() {
+            return "true".to_owned();
+        }
+        let cutoff = &self.cutoff;
+        // A smaller number is not a time in this century.
+        let inserted = outbox.inserted_us().map(|us| {
+            format!("case when {us} >= 1e15 then {us} < extract(epoch from {cutoff}) * 1000000 end")
+        });
+        let committed = self.tracks_commits.then(|| format!("pg_xact_commit_timestamp(o.xmin) < {cutoff}"));
+        let ended = self
+            .keeps_history
+            .then(|| format!("{} < (select postrider.ended_below({cutoff}))", full_xid("o.xmin")));
+        let evidence = [inserted, committed, ended, Some("true".to_owned())];
+        format!("coalesce({})", comma_list(evidence.into_iter().flatten()))
+    }
+
+    /// An SQL expression for the time by which `--since` selects the old row `o`. A withdrawn timer has no due time.
+    fn event_time(&self, outbox: &Outbox) -> String {
+        // Reading a time from text would need a helper function, and such a table is pruned by its commit times.
+        let time = outbox.time().filter(|time| !time.contains("pg_temp."));
+        let time = time.unwrap_or_else(|| "pg_xact_commit_timestamp(o.xmin)".to_owned());
+        let due = outbox.due_time().unwrap_or_else(|| "null::timestamptz".to_owned());
+        format!("greatest(({time})::timestamptz, case when {due} < {} then {due} end)", self.cutoff)
+    }
+
+    /// A query for the old rows. Its first row counts those that are `deletable`, `recent`, `waiting` for a relay and `quarantined`.
     /// With `lists_batches`, up to [`BATCHES_MAX`] further rows are each a [`Batch`] of the deletable ones.
     pub(super) fn search(&self, table: &TableName, conditions: &Conditions, lists_batches: bool) -> String {
-        let Conditions { old, passed, quarantined, .. } = conditions;
+        let Conditions { old, written, passed, quarantined } = conditions;
         // Reading all of an index that has the time as a later column would evict other pages.
         let old =
             if self.is_indexed || self.is_partitioned { old.clone() } else { format!("({old}) is true") };
@@ -170,20 +205,22 @@ impl Facts {
         format!(
             "with pages as materialized (
                select relation, place[0]::bigint as page, min(time) as earliest, max(time) as latest,
-                 min(place[1]::integer) filter (where passed and not parked) as first_item,
-                 max(place[1]::integer) filter (where passed and not parked) as last_item,
-                 count(*) filter (where passed and not parked) as deletable,
+                 min(place[1]::integer) filter (where passed and not parked and written) as first_item,
+                 max(place[1]::integer) filter (where passed and not parked and written) as last_item,
+                 count(*) filter (where passed and not parked and written) as deletable,
+                 count(*) filter (where passed and not parked and not written) as recent,
                  count(*) filter (where not passed) as waiting, count(*) filter (where passed and parked) as quarantined
                from (select o.tableoid as relation, o.ctid::text::point as place, {time} as time, {passed} as passed,
-                       {quarantined} as parked
+                       {quarantined} as parked, {written} as written
                      from {} o where {old} offset 0) o
                group by 1, 2)
              select null::oid as relation, 0::bigint as batch, null as pages, null as earliest, null as latest,
-               sum(deletable)::bigint as deletable, sum(waiting)::bigint as waiting, sum(quarantined)::bigint as quarantined
+               sum(deletable)::bigint as deletable, sum(waiting)::bigint as waiting, sum(quarantined)::bigint as quarantined,
+               sum(recent)::bigint as recent
              from pages
              union all
              (select relation, batch, string_agg(concat_ws(',', page, first_item, last_item), ' '),
-                min(earliest)::text, max(latest)::text, null, null, null
+                min(earliest)::text, max(latest)::text, null, null, null, null
               from (select *, (row_number() over (partition by relation order by page) - 1) / {BATCH_PAGES} as batch
                     from pages where deletable > 0) p
               group by 1, 2 limit {limit})
@@ -192,23 +229,31 @@ impl Facts {
         )
     }
 
-    /// A statement that deletes the rows of `batch` that meet `condition`, and returns their number. The condition is needed
-    /// because a row may have changed since the search, or another may have taken its place. Locked rows are skipped.
-    /// `archive` is a statement that receives the deleted rows as `gone`.
+    /// A statement that deletes the rows of `batch` that meet `condition`, records how far it has pruned, and returns
+    /// their number. The condition is needed because a row may have changed since the search, or another may have taken its
+    /// place. Locked rows are skipped. `archive` is a statement that receives the deleted rows as `gone`.
     pub(super) fn delete(
         &self,
-        table: &TableName,
+        outbox: &Outbox,
         batch: &Batch,
         condition: &str,
         archive: Option<&str>,
     ) -> String {
-        let (table, Batch { relation, pages, times }) = (self.from(table), batch);
+        let (table, Batch { relation, pages, times }) = (self.from(&outbox.name), batch);
         // A location is unique only within a partition. The times let the planner leave out the other partitions.
         let times = times.as_ref().map_or(String::new(), |(earliest, latest)| {
             format!(" and o.{} between {} and {}", self.column, literal(earliest), literal(latest))
         });
         let in_relation = format!("o.tableoid = {relation}::oid{times}");
-        let returning = archive.map_or("1".to_owned(), |insert| format!("o.*), archived as ({insert}"));
+        let archived = archive.map_or(String::new(), |insert| format!(", o.*), archived as ({insert}"));
+        let (event_time, record) = if self.keeps_history {
+            (
+                self.event_time(outbox),
+                format!(", postrider.record_pruned({}::oid, max(postrider_time))", outbox.oid),
+            )
+        } else {
+            ("null".to_owned(), String::new())
+        };
         format!(
             "with locked as materialized (
                select o.ctid as place from {table} o
@@ -219,8 +264,8 @@ impl Facts {
                for update of o skip locked),
              gone as (
                delete from {table} o where o.ctid = any (array(select place from locked)) and {in_relation}
-               returning {returning})
-             select count(*) as deleted from gone",
+               returning {event_time} as postrider_time{archived})
+             select count(*) as deleted{record} from gone",
             literal(pages)
         )
     }

@@ -34,9 +34,17 @@ pub struct Pruned {
     pub waiting: u64,
     /// Old rows that stay, because their events are in quarantine, undelivered.
     pub quarantined: u64,
+    /// Rows of old events that stay, because they may have been written within the retention period.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub recent: u64,
     /// The problems that keep waiting rows until an operator acts, each with its fix.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub held_by: Vec<String>,
+}
+
+#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
+fn is_zero(number: &u64) -> bool {
+    *number == 0
 }
 
 const PRUNE: &str = "prune the outbox";
@@ -113,14 +121,15 @@ async fn prune_table(
     }
     let passed = limits.passed_rows(admin, &outbox).await?;
     let quarantined = quarantined_rows(admin, &outbox, limits).await?;
-    let conditions = Conditions { old, passed: passed.condition, quarantined };
+    let conditions =
+        Conditions { old, written: facts.written(&outbox, retention), passed: passed.condition, quarantined };
     let (statement, is_deletable) = (facts.search(table, &conditions, !dry_run), conditions.is_deletable());
     let (mut done, mut checked) = (0, Instant::now());
     loop {
         let found = search(admin, &statement, facts.is_indexed).await?;
         let Some((totals, batches)) = found.split_first() else { break };
         let count = |column| totals.get::<_, Option<i64>>(column).unwrap_or(0).cast_unsigned();
-        (pruned.waiting, pruned.quarantined) = (count("waiting"), count("quarantined"));
+        [pruned.waiting, pruned.quarantined, pruned.recent] = ["waiting", "quarantined", "recent"].map(count);
         if dry_run {
             pruned.rows = count("deletable");
         }
@@ -132,7 +141,7 @@ async fn prune_table(
                 checked = Instant::now();
             }
             let began = Instant::now();
-            let delete = facts.delete(table, &batch, &is_deletable, archive.as_deref());
+            let delete = facts.delete(&outbox, &batch, &is_deletable, archive.as_deref());
             let deleted = retry_while_locked(admin, PRUNE, &delete, &[]).await?;
             pruned.rows += deleted.first().map_or(0, |row| row.get::<_, i64>("deleted").cast_unsigned());
             done += 1;

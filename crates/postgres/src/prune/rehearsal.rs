@@ -113,9 +113,10 @@ pub async fn prune(
             .as_ref()
             .map_or(("false", 0, ""), |sample| (&sample.condition, sample.relation, &sample.page));
         // The conditions are evaluated for the row, which is kept whatever their results are.
-        let never = format!("num_nulls({old}, {passed}, {quarantined}) < 0");
+        let written = facts.written(outbox, retention);
+        let never = format!("num_nulls({old}, {written}, {passed}, {quarantined}) < 0");
         let batch = Batch { relation, pages: page.to_owned(), times: None };
-        let statement = facts.delete(table, &batch, &never, archive.as_deref());
+        let statement = facts.delete(outbox, &batch, &never, archive.as_deref());
         source::create_helper_functions(admin, WHAT, &statement).await?;
         admin.query(WHAT, Operation::Relay, &statement, &[]).await?;
         if let Some(insert) = &archive {

@@ -47,7 +47,16 @@ impl Mapping {
         };
         let extra_routes = |results: Vec<RouteResult>| match destination {
             Some(_) => Vec::new(),
-            None => results.into_iter().map(|result| self.label_replayed(result, redirect)).collect(),
+            None => {
+                // The last message comes first.
+                let discarded =
+                    replay.messages.map_or(0, |messages| (results.len() + 1).saturating_sub(messages));
+                results
+                    .into_iter()
+                    .skip(discarded)
+                    .map(|result| self.label_replayed(result, redirect))
+                    .collect()
+            }
         };
         let row = self.map_row(&layout, &values, position, true);
         let result = match row.result {

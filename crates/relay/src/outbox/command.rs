@@ -69,6 +69,9 @@ pub(crate) struct Replay {
     /// The row's due time has passed and its event was not cancelled, so the copy is an ordinary event.
     #[serde(default)]
     pub(crate) fired: bool,
+    /// Only this many of the event's messages are sent, because an operator has discarded the later ones.
+    #[serde(default)]
+    pub(crate) messages: Option<usize>,
 }
 
 /// A parsed row of the command table.

@@ -63,8 +63,19 @@ fn anonymous_aggregate(aggregate: LimitingAggregate) -> LimitingAggregate {
     LimitingAggregate { aggregate_type, aggregate_id: hidden(), queued_events }
 }
 
-fn anonymous_pause(Paused { aggregate, exchange, routing_key: _, reason, events, queues }: Paused) -> Paused {
-    Paused { aggregate: aggregate.map(|_| hidden()), exchange, routing_key: None, reason, events, queues }
+fn anonymous_pause(paused: Paused) -> Paused {
+    let Paused { aggregate, exchange, routing_key, reason, events, queues, has_management } = paused;
+    // The routing key for the default exchange is the name of a queue.
+    let routing_key = routing_key.filter(|_| exchange.as_deref() == Some(""));
+    Paused {
+        aggregate: aggregate.map(|_| hidden()),
+        exchange,
+        routing_key,
+        reason,
+        events,
+        queues,
+        has_management,
+    }
 }
 
 fn anonymous_event(event: Undelivered) -> Undelivered {

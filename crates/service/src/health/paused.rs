@@ -14,7 +14,7 @@ pub struct Paused {
     pub aggregate: Option<String>,
     /// The exchange of the route, if a route is responsible.
     pub exchange: Option<String>,
-    /// The routing key of that route.
+    /// The routing key of that route, unless the listener hides it.
     pub routing_key: Option<String>,
     /// Why the events fail. It is null for an aggregate that is only busy.
     pub reason: Option<String>,
@@ -22,6 +22,9 @@ pub struct Paused {
     pub events: usize,
     /// The route's queues that are the likely cause, according to the management API.
     pub queues: Vec<String>,
+    /// Whether this process can ask that API.
+    #[serde(skip)]
+    pub has_management: bool,
 }
 
 impl Paused {
@@ -34,13 +37,15 @@ impl Paused {
             reason: reason.map(|reason| reason.as_str().to_owned()),
             events,
             queues: Vec::new(),
+            has_management: false,
         })
     }
 
-    /// The exchange and routing key, if a queue behind them may be the cause.
-    pub fn route_to_queue(&self) -> Option<(&str, &str)> {
-        let route = self.exchange.as_deref().zip(self.routing_key.as_deref());
-        route.filter(|_| matches!(self.reason(), Some(Reason::Nacked | Reason::Unconfirmed)))
+    /// The exchange, if a queue behind it may be the cause.
+    pub fn exchange_of_queue(&self) -> Option<&str> {
+        self.exchange
+            .as_deref()
+            .filter(|_| matches!(self.reason(), Some(Reason::Nacked | Reason::Unconfirmed)))
     }
 
     fn reason(&self) -> Option<Reason> {
@@ -50,35 +55,37 @@ impl Paused {
     /// Names the cause in one line, in which text from rows is escaped.
     pub fn describe(&self) -> String {
         let events = count(self.events as u64, "event");
-        let cause =
-            match (self.exchange.as_ref().zip(self.routing_key.as_ref()), &self.aggregate, &self.reason) {
-                (Some((exchange, key)), ..) => {
-                    let why = match self.reason() {
-                        Some(Reason::Nacked) => "RabbitMQ rejects them",
-                        Some(Reason::Unrouted) => "no queue is bound",
-                        Some(Reason::Unconfirmed) => "RabbitMQ does not confirm them",
-                        _ => "RabbitMQ refuses the route",
-                    };
-                    let queues: Vec<_> = self.queues.iter().map(|queue| format!("{queue:?}")).collect();
-                    let queues = match &queues[..] {
-                        [] => String::new(),
-                        [queue] => format!(" (queue {queue})"),
-                        several => format!(" (queues {})", several.join(", ")),
-                    };
-                    format!("{events} for exchange {exchange:?}, routing key {key:?}{queues}, because {why}")
-                }
-                (None, Some(aggregate), None) => {
-                    format!("{events} of aggregate {aggregate}, which are sent one after another")
-                }
-                (None, aggregate, reason) => {
-                    let of =
-                        aggregate.as_ref().map_or_else(String::new, |name| format!(" of aggregate {name}"));
-                    format!(
-                        "{events}{of}, of which the first cannot be sent ({})",
-                        reason.as_deref().unwrap_or("?")
-                    )
-                }
-            };
+        let cause = match (&self.exchange, &self.aggregate, &self.reason) {
+            (Some(exchange), ..) => {
+                let why = match self.reason() {
+                    Some(Reason::Nacked) => "RabbitMQ rejects them",
+                    Some(Reason::Unrouted) => "no queue is bound",
+                    Some(Reason::Unconfirmed) => "RabbitMQ does not confirm them",
+                    _ => "RabbitMQ refuses the route",
+                };
+                let queues: Vec<_> = self.queues.iter().map(|queue| format!("{queue:?}")).collect();
+                let queues = match &queues[..] {
+                    [] => String::new(),
+                    [queue] => format!(" (queue {queue})"),
+                    several => format!(" (queues {})", several.join(", ")),
+                };
+                let key = self
+                    .routing_key
+                    .as_ref()
+                    .map_or_else(String::new, |key| format!(", routing key {key:?}"));
+                format!("{events} for exchange {exchange:?}{key}{queues}, because {why}")
+            }
+            (None, Some(aggregate), None) => {
+                format!("{events} of aggregate {aggregate}, which are sent one after another")
+            }
+            (None, aggregate, reason) => {
+                let of = aggregate.as_ref().map_or_else(String::new, |name| format!(" of aggregate {name}"));
+                format!(
+                    "{events}{of}, of which the first cannot be sent ({})",
+                    reason.as_deref().unwrap_or("?")
+                )
+            }
+        };
         escape(&format!("reading has paused: the full buffer holds {cause}"))
     }
 
@@ -86,7 +93,7 @@ impl Paused {
     pub fn remedies(&self, spilled: &Spilled) -> Vec<String> {
         let direct = match (self.reason(), &self.exchange) {
             (None, _) => None,
-            (Some(Reason::Nacked), _) if self.queues.is_empty() => Some(
+            (Some(Reason::Nacked), _) if self.queues.is_empty() && !self.has_management => Some(
                 "Drain the route's full queue or raise its limit. With rabbitmq.management_url, the relay names \
                  the queue.",
             ),

@@ -67,9 +67,11 @@ impl QueueFinder {
         Some(Self { api, endpoint: build::publisher(config).ok()?.endpoints.into_iter().next()? })
     }
 
-    /// Returns those of the route's queues that are the most likely to reject its messages.
-    pub async fn find(&self, exchange: &str, routing_key: &str) -> anyhow::Result<Vec<String>> {
-        let mut queues = self.bound(exchange, routing_key, None, &mut Answers::new()).await?;
+    /// Returns those of the route's queues that are the most likely to reject its messages. Without a routing key, it
+    /// considers all queues of the exchange.
+    pub async fn find(&self, exchange: &str, routing_key: Option<&str>) -> anyhow::Result<Vec<String>> {
+        let mut queues = self.search(exchange, routing_key, None, &mut Answers::new()).await?;
+        queues.retain(|queue| routing_key.is_some() || queue.suspicion > Suspicion::Bound);
         let highest = queues.iter().map(|queue| queue.suspicion).max();
         queues.retain(|queue| Some(queue.suspicion) == highest);
         Ok(queues.into_iter().map(|queue| queue.name).take(NAMED_MAX).collect())
@@ -80,6 +82,16 @@ impl QueueFinder {
         &self,
         exchange: &str,
         routing_key: &str,
+        headers: Option<&Headers>,
+        answers: &mut Answers,
+    ) -> anyhow::Result<Vec<BoundQueue>> {
+        self.search(exchange, Some(routing_key), headers, answers).await
+    }
+
+    async fn search(
+        &self,
+        exchange: &str,
+        routing_key: Option<&str>,
         headers: Option<&Headers>,
         answers: &mut Answers,
     ) -> anyhow::Result<Vec<BoundQueue>> {
@@ -130,15 +142,15 @@ impl Topology<'_> {
     }
 
     /// The queues that a message can reach, also through other exchanges, and whether it certainly does. Every binding
-    /// is followed if the exchange has an unknown type, or routes by headers that are not given.
+    /// is followed if the exchange has an unknown type, or routes by a key or by headers that are not given.
     async fn routed_queues(
         &mut self,
         exchange: &str,
-        routing_key: &str,
+        routing_key: Option<&str>,
         headers: Option<&Headers>,
     ) -> anyhow::Result<BTreeMap<String, bool>> {
         if exchange.is_empty() {
-            return Ok([(routing_key.to_owned(), true)].into());
+            return Ok(routing_key.map(|queue| (queue.to_owned(), true)).into_iter().collect());
         }
         let (mut pending, mut seen, mut queues) =
             (vec![(exchange.to_owned(), true)], BTreeSet::new(), BTreeMap::new());
@@ -151,8 +163,8 @@ impl Topology<'_> {
             let bindings: Vec<Binding> =
                 bindings.map(serde_json::from_value).transpose()?.unwrap_or_default();
             let matches = |binding: &Binding| match exchange["type"].as_str() {
-                Some("direct") => Some(binding.routing_key == routing_key),
-                Some("topic") => Some(matches_topic(&binding.routing_key, routing_key)),
+                Some("direct") => routing_key.map(|key| binding.routing_key == key),
+                Some("topic") => routing_key.map(|key| matches_topic(&binding.routing_key, key)),
                 Some("fanout") => Some(true),
                 Some("headers") => headers.map(|headers| matches_headers(&binding.arguments, headers)),
                 _ => None,

@@ -3,6 +3,7 @@
 //!
 //! Each task has its own connection and is cancelled when the session ends. Its failures do not affect delivery.
 
+mod clock;
 mod drop_watch;
 mod filter_watch;
 mod monitor;
@@ -17,7 +18,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::{LocalBoxFuture, join4};
+use futures_util::future::{LocalBoxFuture, join5};
 use postrider_postgres::{RelayTarget, Server};
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -87,7 +88,8 @@ impl Maintenance {
             let prune = outbox_pruner::run(&context, &server);
             let mark = marker.run(&server);
             let count = quarantine_counts::run(&context, &server);
-            Box::pin(join4(prune, mark, count, scheduling::run(&context, &server))).await;
+            Box::pin(join5(prune, mark, count, scheduling::run(&context, &server), clock::run(&server)))
+                .await;
         });
         SessionTasks { server: session_server, marker: Rc::clone(&self.marker), running: Some(running) }
     }

@@ -23,6 +23,9 @@ impl Model {
             let is_caught_up = self.relay(name).is_caught_up();
             self.expect_unstored_timers(command, name, selector, is_caught_up);
         }
+        if selected.is_empty() {
+            self.expect_unmatched_id(command, name, selector);
+        }
         let relay = &mut self.relays[name as usize];
         self.touched = selected.iter().map(|&at| relay.items[at].event.0).collect();
         self.report.counts.push(("/events", selected.len()));
@@ -46,12 +49,17 @@ impl Model {
                 let is_stored = matches!(item.state, State::Quarantined | State::Retrying | State::Spilled);
                 selected.contains(at) || is_stored && item.key.is_some_and(|key| keys.contains(&key))
             };
+            let mut may_stay = false;
             for (_, item) in relay.items.iter_mut().enumerate().filter(is_retried) {
                 let event = &self.events[&item.event];
+                may_stay |=
+                    event.is_malformed || !event.has_row || item.destination != Destination::Configured;
                 // A copy for another destination is not rebuilt. Without the row, only the route is, and it stays the same.
                 item.is_malformed &=
                     event.is_malformed || !event.has_row || item.destination != Destination::Configured;
             }
+            // Whether the route alone can be rebuilt depends on the settings.
+            self.report.fails |= may_stay && self.choices.either();
         }
         if command == Command::Discard && matches!(selector, Selector::All | Selector::Aggregate(_)) {
             let keys: BTreeSet<_> = selected.iter().filter_map(|&at| relay.items[at].key).collect();
@@ -87,6 +95,25 @@ impl Model {
             self.report.counts.push((quarantined, count(&[State::Quarantined])));
         }
         Ok(())
+    }
+
+    /// A command must fail if `--id` selects nothing, unless the event may already be stored in the state that it leads to.
+    fn expect_unmatched_id(&mut self, command: Command, name: RelayName, selector: Selector) {
+        let Selector::Id(label) = selector else { return };
+        let may_be_done = |item: &Item| match command {
+            Command::Park => item.state == State::Quarantined,
+            Command::Retry | Command::Send => {
+                item.was_delivered
+                    || matches!(
+                        item.state,
+                        State::Retrying | State::Spilled | State::Dropped | State::Cancelled | State::Erased
+                    )
+            }
+            _ => matches!(item.state, State::Discarded | State::Cancelled | State::Erased),
+        };
+        let may_pass =
+            self.relay(name).items.iter().any(|item| item.event == EventId(label, 0) && may_be_done(item));
+        self.report.fails |= !may_pass || self.choices.either();
     }
 
     /// `scheduled cancel` and `send` must fail if they select a timer that the relay has not stored. While the relay is behind,
@@ -183,15 +210,23 @@ impl Model {
             .filter(|item| !item.is_replay)
             .map(|item| (item.event, item.clone()))
             .collect();
-        let (withdrawn, mut rows): (Vec<_>, Vec<_>) =
+        let (withdrawn, rows): (Vec<_>, Vec<_>) =
             rows.into_iter().partition(|event| originals[&event.id].is_withdrawn);
+        let is_named = matches!(selector, Selector::Id(_));
+        let is_discarded = |event: &Event| originals[&event.id].state == State::Discarded;
+        let (discarded, mut rows): (Vec<_>, Vec<_>) = rows.into_iter().partition(|event| {
+            is_discarded(event) && !is_named && !is_revived(&relay.items, &originals[&event.id], destination)
+        });
         rows.sort_by_key(|event| event.time());
-        let discarded = rows.iter().filter(|event| originals[&event.id].state == State::Discarded).count();
+        let has_period = matches!(selector, Selector::AnyAge | Selector::Old);
+        let lacks_rows = self.was_pruned || name == RelayName::First && self.settings.deletes();
+        self.report.fails = is_named && rows.is_empty() || has_period && lacks_rows;
+        let revives = is_named && rows.iter().any(|event| is_discarded(event));
         self.report.counts.extend([("/events", rows.len()), ("/filtered", filtered.len())]);
         // Earlier releases lack these keys.
-        let added = [("/withdrawn", withdrawn.len()), ("/discarded", discarded)];
+        let added = [("/withdrawn", withdrawn.len()), ("/discarded", discarded.len())];
         self.report.counts.extend(added.into_iter().filter(|&(_, count)| count > 0));
-        self.report.warning = (discarded > 0).then_some("discard");
+        self.report.warning = revives.then_some("discard");
         let is_paced = matches!(mode, Replay::DuringUpdate | Replay::DuringVacuum);
         if rows.is_empty() {
             return possible(!is_paced);
@@ -202,6 +237,12 @@ impl Model {
         {
             relay.push(&self.setup, event, Some(destination));
         }
+        for item in
+            relay.items.iter_mut().filter(|item| revives && item.event == rows[0].id && !item.is_replay)
+        {
+            item.revived_for.insert(destination);
+        }
+        relay.items[first..].iter_mut().for_each(|copy| copy.is_revival = revives);
         relay.settle(&self.setup, &self.events, &mut self.choices)?;
         let copies = &relay.items[first..];
         let count = |states: &[State]| copies.iter().filter(|item| states.contains(&item.state)).count();
@@ -210,8 +251,8 @@ impl Model {
             || copies.iter().any(is_late);
         if unfinished || relay.process != Process::Running {
             // Only a running relay can report that it has dropped the copy of a cancelled event.
-            (self.report.wait, self.report.fails) =
-                if unfinished { (Wait::Briefly, true) } else { (Wait::No, false) };
+            self.report.wait = if unfinished { Wait::Briefly } else { Wait::No };
+            self.report.fails |= unfinished;
             return possible(!is_paced);
         }
         let (parked, unrouted) = (count(&[State::Quarantined]), count(&[State::Dropped]));
@@ -219,7 +260,7 @@ impl Model {
         let dropped = rows.len() - copies.len() + count(&[State::Cancelled]);
         let added = [("/scheduled", count(&[State::Scheduled])), ("/dropped", dropped)];
         self.report.counts.extend(added.into_iter().filter(|&(_, count)| count > 0));
-        self.report.fails = parked + unrouted > 0;
+        self.report.fails |= parked + unrouted > 0 || is_named && dropped > 0;
         if is_paced {
             possible((2..100).contains(&rows.len()))?;
         }
@@ -290,8 +331,18 @@ impl Model {
             rows += usize::from(!event.has_row);
         }
         self.report.counts.push(("/0/rows", rows));
+        self.was_pruned |= rows > 0;
         Ok(())
     }
+}
+
+/// Whether `replay --id` has sent a discarded event to its own route or to `destination`, and that copy was not discarded too.
+fn is_revived(items: &[Item], original: &Item, destination: Destination) -> bool {
+    [Destination::Configured, destination].iter().filter(|to| original.revived_for.contains(*to)).any(|to| {
+        let is_copy =
+            |item: &&Item| item.is_revival && (item.event, item.destination) == (original.event, *to);
+        items.iter().rfind(is_copy).is_none_or(|copy| copy.state != State::Discarded)
+    })
 }
 
 pub(super) fn is_match(event: &Event, selector: Selector) -> bool {

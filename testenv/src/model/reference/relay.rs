@@ -52,6 +52,10 @@ pub(in crate::model) struct Item {
     pub(super) is_withdrawn: bool,
     /// An operator has discarded its aggregate before the relay has read it.
     pub(super) is_discarded: bool,
+    /// The destinations to which `replay --id` has sent this discarded event.
+    pub(super) revived_for: BTreeSet<Destination>,
+    /// It is the copy of such a replay.
+    pub(super) is_revival: bool,
     /// An operator has stopped its retry, and has not retried it since.
     pub(super) is_parked: bool,
     /// A gap was dismissed after it was written. The gap begins at the last checkpoint, which can precede its delivery.
@@ -169,6 +173,8 @@ impl Relay {
             was_delivered: false,
             is_withdrawn: false,
             is_discarded: false,
+            revived_for: BTreeSet::new(),
+            is_revival: false,
             is_parked: false,
             may_be_in_gap: false,
             erased_as: None,

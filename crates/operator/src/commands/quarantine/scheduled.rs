@@ -12,6 +12,7 @@ use postrider_service::output::table::{Table, count, escape_or_dash, or_dash, si
 use postrider_service::output::{JsonArray, notice, print, print_json};
 use serde::Serialize;
 
+use super::named::{self, Unmatched};
 use super::{PAGE_ROWS, aggregate, connect_for, request};
 use crate::cli::{RequestArgs, Scheduled};
 use crate::commands::{exit_code, failure, remap, unconfirmed};
@@ -169,6 +170,7 @@ async fn cancel(
     // has stored while the command waited for it.
     let first = if yes { cancel_stored(admin, &target, filter, false).await? } else { Attempt::default() };
     let missed = describe_unstored(queries::Unread::timers(admin, &target, filter, true).await);
+    let unmatched = Unmatched::find(admin, target.slot(), filter, named::CANCEL).await?;
     let second = cancel_stored(admin, &target, filter, !yes).await?;
     let (events, cancelled) = (first.events + second.events, first.cancelled + second.cancelled);
     let uncertain = first.uncertain + second.uncertain;
@@ -182,7 +184,7 @@ async fn cancel(
     if let Some(missed) = &missed {
         notice(missed);
     }
-    Ok(if events > 0 && !yes {
+    Ok(unmatched.report(if events > 0 && !yes {
         unconfirmed(&format!(
             "no consumer will receive {}; add --yes to confirm",
             count(events, "scheduled event")
@@ -197,7 +199,7 @@ async fn cancel(
         ))
     } else {
         exit_code(missed.is_none())
-    })
+    }))
 }
 
 async fn send(
@@ -209,6 +211,7 @@ async fn send(
     let target = build::target(config)?;
     // An unread event that is already due needs no request, because the relay will send it without delay.
     let missed = describe_unstored(queries::Unread::timers(admin, &target, filter, false).await);
+    let unmatched = Unmatched::find(admin, target.slot(), filter, named::SEND).await?;
     let submitted = queries::send_scheduled(admin, target.slot(), filter).await?;
     let mut code = ExitCode::SUCCESS;
     if !submitted.commands.is_empty() || args.output.json {
@@ -216,7 +219,7 @@ async fn send(
     } else if missed.is_none() {
         print("nothing to send: no such event is scheduled\n")?;
     }
-    Ok(missed.map_or(code, |missed| failure(&missed)))
+    Ok(unmatched.report(missed.map_or(code, |missed| failure(&missed))))
 }
 
 /// Returns a message if the command may miss selected events because the relay has not stored them. A failed search does not

@@ -15,6 +15,7 @@ use super::inbox::{Inbox, Traces};
 use super::outcome::{LeftOut, Outcome, Shown};
 use super::verdict::{Absent, Evidence, Record, Verdict, judge};
 use crate::cli::Verify;
+use crate::commands::selection::WantedIds;
 use crate::queries::{InboxState, InboxTrace, Page, Retained, Scan};
 
 const GRACE_POLL: Duration = Duration::from_millis(250);
@@ -29,6 +30,7 @@ pub(super) struct Comparison<'a> {
     skew_us: i64,
     /// Until this time, the comparison waits for an event that the consumer has not completed.
     grace_until: Instant,
+    ids: WantedIds,
     doubts: Doubts,
     outcome: Outcome,
 }
@@ -51,6 +53,7 @@ impl<'a> Comparison<'a> {
             examiner: Examiner::new(admin, config, scan),
             skew_us: inbox.lookup.clock_skew_us(admin).await?,
             grace_until: Instant::now() + grace,
+            ids: WantedIds::new(&args.filter.id),
             doubts: Doubts::default(),
             outcome: Outcome::default(),
         })
@@ -59,7 +62,7 @@ impl<'a> Comparison<'a> {
     pub(super) fn finish(self) -> Outcome {
         let received = self.outcome.left_out.as_ref().map(|it| &*it.message_id);
         let doubts = self.doubts.explain(&self.subscription, self.inbox.lookup.sources(), received);
-        Outcome { doubts, ..self.outcome }
+        Outcome { doubts, absent_ids: self.ids.missing(), ..self.outcome }
     }
 
     pub(super) async fn add(&mut self, page: &Page) -> anyhow::Result<()> {
@@ -70,6 +73,7 @@ impl<'a> Comparison<'a> {
         self.doubts.has_moved_rows |= self.scan.is_keyless(page) && (candidates.len() as u64) < page.rows;
         for candidate in &candidates {
             self.doubts.observe(candidate);
+            self.ids.note(candidate.row.id.as_deref());
         }
         let (wanted, rejected): (Vec<_>, Vec<_>) =
             candidates.into_iter().partition(|it| it.expected.is_wanted);

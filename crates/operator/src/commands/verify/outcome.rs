@@ -30,6 +30,10 @@ pub(super) struct Outcome {
     /// The exchanges of the missing events, other than the one to which the queue is presumably bound.
     pub(super) other_exchanges: BTreeSet<String>,
     pub(super) left_out: Option<LeftOut>,
+    /// The values of `--id` that have selected no row.
+    pub(super) absent_ids: Vec<String>,
+    /// The time of the latest pruned event, if that is within the period.
+    pub(super) pruned_until: Option<String>,
     /// Why the comparison as a whole proves nothing.
     pub(super) doubts: Vec<String>,
 }

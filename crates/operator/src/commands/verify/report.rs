@@ -33,6 +33,10 @@ pub(super) struct Report {
     /// How many of the waiting and unknown events do not pass.
     unproven: u64,
     unproven_events: Vec<Unproven>,
+    /// The values of `--id` that have selected no row.
+    absent_ids: Vec<String>,
+    /// The time of the latest pruned event, if that is within the period.
+    pruned_until: Option<String>,
     #[serde(skip)]
     outcome: Outcome,
     /// The commands do not send all missing events.
@@ -61,7 +65,10 @@ impl Report {
     ) -> anyhow::Result<Self> {
         let needs = outcome.missing.needs;
         let queue = args.replay_queue().filter(|_| !needs.has_extra_route);
-        let base = loaded.options.add_to(ShellCommand::new("postrider replay"));
+        let mut base = loaded.options.add_to(ShellCommand::new("postrider replay"));
+        if args.filter.table.is_some() {
+            base = for_table(&base, scan, 0);
+        }
         let replay = match (queue, length.as_ref().and_then(|length| length.hash_exchange.as_ref())) {
             (Some(_), Some(exchange)) => base.clone().option("--exchange", exchange),
             (Some(queue), None) => base.clone().option("--queue", queue),
@@ -91,18 +98,29 @@ impl Report {
             until,
             unproven: outcome.unproven.total(),
             unproven_events: std::mem::take(&mut outcome.unproven_events),
+            absent_ids: std::mem::take(&mut outcome.absent_ids),
+            pruned_until: outcome.pruned_until.take(),
             outcome,
             is_direct: queue.is_some(),
         })
     }
 
     pub(super) fn passes(&self) -> bool {
-        self.missing == 0 && self.unproven == 0
+        self.missing == 0 && self.unproven().is_none()
     }
 
     /// The last line of the output, which says what the comparison has not proved.
     pub(super) fn unproven(&self) -> Option<String> {
-        (self.unproven > 0).then(|| format!("unproven: {}", self.outcome.unproven.describe()))
+        let events = (self.unproven > 0).then(|| self.outcome.unproven.describe());
+        let ids = (!self.absent_ids.is_empty()).then(|| {
+            format!("the outbox has no row within the filters for --id {}", quoted_list(&self.absent_ids))
+        });
+        let period = self
+            .pruned_until
+            .as_ref()
+            .map(|time| format!("events up to {time} have been pruned, so give a later --since, or none"));
+        let parts: Vec<_> = [events, ids, period].into_iter().flatten().collect();
+        (!parts.is_empty()).then(|| format!("unproven: {}", parts.join("; ")))
     }
 
     pub(super) fn page(&self) -> String {

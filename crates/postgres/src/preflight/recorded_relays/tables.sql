@@ -8,7 +8,7 @@ with configured as materialized (
       and c.relname = (parse_ident(t.name))[2]::name limit 1) c on true),
 relays as materialized (
   select r.slot, p.oid as publication_oid, p.pubname::text as publication, p.puballtables is true as publishes_all,
-    j #> '{coverage,relations}' as relations,
+    j #> '{coverage,relations}' as relations, j #> '{coverage,tables}' as life_cycles,
     (j ->> 'source' = 'polling') is true as polls,
     j #>> '{coverage,cluster}' = (select system_identifier::text from pg_control_system())
       and (j #>> '{coverage,home}' = r.tableoid::text) is not false as has_valid_oids
@@ -47,9 +47,18 @@ select r.slot, r.publication, r.publishes_all, r.polls, count(t.slot) > 0 as has
   coalesce(array_agg(distinct c.name) filter (where c.name is not null), '{}') as listed,
   coalesce(array_agg(distinct t.name) filter (where c.name is null and t.is_read and t.name is not null), '{}')
     || array(select s.name from siblings s where s.slot = r.slot order by 1) as unlisted,
+  -- Of those, the tables that init has not removed, and in addition those that it has added and that the relay does not read.
+  array(select distinct name from unnest(
+    array_agg(t.name) filter (where c.name is null and t.is_read and t.name is not null
+      and (r.life_cycles -> coalesce(t.recorded_name, t.name) ->> 'state' = 'removed') is not true)
+    || array(select s.name from siblings s where s.slot = r.slot)
+    || array(select e.key from jsonb_each(r.life_cycles) e
+      where e.value ->> 'state' <> 'removed' and e.value ? 'unread_from' and e.key <> all ($1::text[])
+        and exists (select from pg_class x where x.oid = (e.value ->> 'root')::oid
+          and not exists (select from configured o where o.oid = x.oid)))) name order by 1) as omitted,
   exists (select from pg_publication_rel m join configured c on c.oid = m.prrelid where m.prpubid = r.publication_oid)
     as publishes_configured,
   exists (select from configured where oid is not null) as configured_exists
 from relays r left join tables t on t.slot = r.slot
 left join configured c on c.name = t.recorded_name or t.relation = any (c.ancestors) or c.oid = any (t.ancestors)
-group by r.slot, r.publication, r.publication_oid, r.publishes_all, r.polls order by r.slot
+group by r.slot, r.publication, r.publication_oid, r.publishes_all, r.polls, r.life_cycles order by r.slot

@@ -6,6 +6,7 @@ select c.relkind = 'p' as is_partitioned,
     where i.indrelid = c.oid and i.indkey[0] = a.attnum and i.indisvalid and i.indpred is null
       and m.amname in ('btree', 'brin')) as is_indexed,
   (now() - $4::text::bigint * interval '1 second')::text as cutoff,
+  exists (select from pg_proc where proname = 'ended_below' and pronamespace = to_regnamespace('postrider')) as keeps_history,
   current_setting('track_commit_timestamp') = 'on' as tracks_commits,
   c.relkind = 'p' and n.nspname = 'postrider' and c.relname = 'outbox' and exists (select from pg_proc f
     where f.pronamespace = n.oid and f.proname = 'drop_outbox_partition') as daily_partitions,

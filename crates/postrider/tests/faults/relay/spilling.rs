@@ -225,6 +225,20 @@ mod extended {
                 scenario.program.clone().set("http.listen", address).output(&["doctor"]).await?.stdout;
             let names_queue = |line: &str| line.contains("PR-096") && line.contains(full.name());
             ensure!(doctor.lines().any(names_queue), "{doctor}");
+
+            // This relay hides the routing key, and only the command has the management API.
+            let command = scenario.program.clone();
+            scenario.program =
+                command.clone().set("rabbitmq.management_url", "").set("http.listen", "0.0.0.0:0");
+            scenario.relay().kill().await?;
+            scenario.relays.push(scenario.program.run()?);
+            let command = command.set("http.listen", scenario.relay().http_address().await?);
+            let status = eventually("status to name the queue", LIMIT, async || {
+                let status = command.output(&["status"]).await?.stdout;
+                Ok(status.contains(&format!("(queue {:?})", full.name())).then_some(status))
+            })
+            .await?;
+            ensure!(!status.contains("management_url"), "{status}");
             drain_and_verify(scenario, full).await
         })
         .await

@@ -157,8 +157,8 @@ impl OldDatabase {
     pub(super) async fn add_expired_rows(&self, rows: u32) -> Result<()> {
         self.env
             .execute(&format!(
-                "insert into postrider.outbox (aggregate_type, aggregate_id, event_type, occurred_at)
-                 select 'expired', n, 'placed', '2020-01-01Z' from generate_series(1, {rows}) n"
+                "insert into postrider.outbox (aggregate_type, aggregate_id, event_type, occurred_at, insert_order)
+                 select 'expired', n, 'placed', '2020-01-01Z', 1.5e15 from generate_series(1, {rows}) n"
             ))
             .await
     }

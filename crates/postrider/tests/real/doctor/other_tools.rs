@@ -48,6 +48,7 @@ async fn an_audit_trigger_is_named_and_its_fix_works() -> Result<()> {
     env.execute(&expect_audit_failure(&env, "init", "public.audit_ddl()").await?).await?;
     env.admin.expect(Source::selected().init_arguments()).await?;
     env.grant().await?;
+    env.backdate_writes().await?;
     env.execute(
         "alter table postrider.outbox add sent_at timestamptz;
          grant update, delete on postrider.outbox to postrider_relay;

@@ -71,9 +71,9 @@ async fn recover_stored(source: Source) -> Result<()> {
     assert!(delivered_ids(&env).await?.iter().all(|id| *id == reused));
     assert_eq!(env.rows().await?, before);
 
-    // A replay sends a discarded event after saying so, and never a cancelled one.
+    // A replay sends a discarded event that it names, and never a cancelled one.
     let (printed, stderr) =
-        expect(&operator, &format!("replay --id {discarded} --id {cancelled}"), 0).await?;
+        expect(&operator, &format!("replay --id {discarded} --id {cancelled}"), 1).await?;
     assert!(
         stderr.contains("1 discarded event") && printed.contains("are cancelled: 1"),
         "{printed}{stderr}"
@@ -214,4 +214,69 @@ async fn the_same_id_in_another_table_is_another_event() -> Result<()> {
     assert_eq!(delivered_ids(&env).await?, ["1"]);
     assert_eq!(find(&env.admin, "--aggregate order/1").await?[0]["state"], "discarded");
     Ok(())
+}
+
+#[tokio::test]
+async fn a_replay_sends_a_discarded_event_only_once_it_has_been_named() -> Result<()> {
+    let env = unrouted("replay discarded", Source::selected()).await?;
+    let operator = operator(&env).await?;
+    let mut relay = env.start_relay().await?;
+    let id = emit(&env, "1", "placed", "").await?;
+    env.wait_rows("the quarantined event", |rows| rows.len() == 1).await?;
+    // A decision can be repeated, but it cannot name an event to which it does not apply.
+    for (command, code) in [
+        (format!("quarantine discard --id {id} --id mistyped --yes"), 1),
+        (format!("quarantine discard --id {id} --yes"), 0),
+        (format!("quarantine retry --id {id}"), 1),
+        ("scheduled cancel --id mistyped --yes".to_owned(), 1),
+        ("scheduled send --id mistyped".to_owned(), 1),
+    ] {
+        expect(&operator, &command, code).await?;
+    }
+    env.queue.bind(env.name(), "#").await?;
+    let (printed, _) = expect(&operator, "replay --since 2h", 0).await?;
+    assert!(printed.contains("are discarded: 1"), "{printed}");
+
+    let queue = format!("--queue {}", env.queue.name());
+    for (selection, events) in [
+        (format!("--since 2h {queue}"), 0),
+        (format!("--id {id} {queue}"), 1),
+        (format!("--since 2h {queue}"), 1),
+        ("--since 2h".to_owned(), 0),
+        (format!("--id {id}"), 1),
+        ("--since 2h".to_owned(), 1),
+    ] {
+        expect(&operator, &format!("replay {selection}"), 0).await?;
+        assert_eq!(delivered_ids(&env).await?, vec![id.clone(); events], "{selection}");
+    }
+    relay.expect_drain().await
+}
+
+#[tokio::test]
+async fn a_replay_leaves_out_only_the_discarded_route_of_an_event() -> Result<()> {
+    let mut env = unrouted("replay one route", Source::selected()).await?;
+    let file = tempfile::NamedTempFile::new()?.into_temp_path();
+    let routes =
+        "[[route]]\nrabbitmq.routing_key = 'order.second'\n[[route]]\nrabbitmq.routing_key = 'third'";
+    std::fs::write(&file, routes)?;
+    env.set("config", &file.to_string_lossy());
+    env.queue.bind(env.name(), "order.*").await?;
+    let operator = operator(&env).await?;
+    let mut relay = env.start_relay().await?;
+    emit(&env, "1", "placed", "").await?;
+    env.wait_rows("the third message in quarantine", |rows| rows.len() == 1).await?;
+    expect(&operator, "quarantine discard --all --yes", 0).await?;
+    drain(&env.queue).await?;
+    env.queue.bind(env.name(), "#").await?;
+    // The second change is what `quarantine.retention_days` does.
+    for change in ["body = body", "body = null, headers = '{}', further = null"] {
+        env.execute(&format!("update postrider.quarantine set {change}")).await?;
+        expect(&operator, "replay --since 2h", 0).await?;
+        let keys: Vec<_> =
+            drain(&env.queue).await?.into_iter().map(|delivery| delivery.routing_key).collect();
+        assert_eq!(keys, ["order.placed", "order.second"], "{change}");
+    }
+    expect(&operator, &format!("replay --since 2h --queue {}", env.queue.name()), 0).await?;
+    assert_eq!(delivered_ids(&env).await?.len(), 1);
+    relay.expect_drain().await
 }

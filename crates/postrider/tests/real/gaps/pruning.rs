@@ -53,8 +53,8 @@ async fn a_partition_with_rows_in_a_gap_is_not_dropped() -> Result<()> {
     env.execute(
         "select postrider.create_outbox_partitions(0, '2020-01-01Z');
          alter publication p drop table postrider.outbox;
-         insert into postrider.outbox (aggregate_type, aggregate_id, event_type, occurred_at)
-           values ('order', '1', 'placed', '2020-01-01Z');
+         insert into postrider.outbox (aggregate_type, aggregate_id, event_type, occurred_at, insert_order)
+           values ('order', '1', 'placed', '2020-01-01Z', 1.5e15);
          alter publication p add table postrider.outbox",
     )
     .await?;

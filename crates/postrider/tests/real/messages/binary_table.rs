@@ -17,6 +17,7 @@ async fn member_of(env: &TestEnv, role: &str) -> Result<String> {
 #[tokio::test]
 async fn events_of_the_documented_binary_table_are_delivered_erased_and_pruned() -> Result<()> {
     let mut env = TestEnv::new("binary table").await?;
+    env.backdate_writes().await?;
     let section = Section::find("writing-events.md", "Protobuf and other binary payloads")?;
     let is_polling = Source::selected() == Source::Polling;
     let lines = section.code_block("sql")?.lines();

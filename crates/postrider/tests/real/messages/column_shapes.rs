@@ -26,6 +26,7 @@ const SETTINGS: [(&str, &str); 12] = [
 #[tokio::test]
 async fn shapes_are_published_and_survive_the_quarantine() -> Result<()> {
     let env = TestEnv::with_tables("column shapes", TABLE, &SETTINGS).await?;
+    env.backdate_writes().await?;
     let mut relay = env.start_relay().await?;
     env.execute(
         r#"insert into events (meta, "Priority", ttl, exchange) values

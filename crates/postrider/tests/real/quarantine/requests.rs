@@ -194,7 +194,7 @@ async fn discard_needs_confirmation_and_requests_only_matching_rows() -> Result<
     );
     let (document, _) = env.operator_json("quarantine discard --reason follower", 2).await?;
     assert_eq!((&document["asked"], &document["events"]), (&json!(false), &json!(2)));
-    let (printed, _) = expect(&env.operator(), "quarantine discard --id m-6", 0).await?;
+    let (printed, _) = expect(&env.operator(), "quarantine discard --id m-6", 1).await?;
     assert_eq!(printed, "nothing to discard: no such event is quarantined or retrying\n");
     assert!(env.requests().await?.is_empty());
 

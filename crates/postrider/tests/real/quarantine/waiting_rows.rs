@@ -27,6 +27,7 @@ async fn wait_text(env: &TestEnv, query: &str, expected: &str) -> Result<()> {
 #[tokio::test]
 async fn spilled_and_scheduled_events_are_marked_only_after_their_delivery() -> Result<()> {
     let mut env = TestEnv::new("waiting rows").await?;
+    env.backdate_writes().await?;
     env.execute(
         "alter table postrider.outbox add sent boolean; grant select, update on postrider.outbox to public",
     )

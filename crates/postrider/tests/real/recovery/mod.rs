@@ -5,6 +5,7 @@ mod blind_spots;
 mod order;
 mod own_poller;
 mod prune;
+mod prune_history;
 mod prune_timers;
 mod recover;
 mod replay;

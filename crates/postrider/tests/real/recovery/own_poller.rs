@@ -93,6 +93,7 @@ async fn pruning_archives_rows_before_it_drops_their_partition() -> Result<()> {
         include_str!("../../../../../sql/outbox_partitioned.sql")
     );
     let env = TestEnv::with_tables("archive", &tables, &[("prune.archive_table", "archive")]).await?;
+    env.backdate_writes().await?;
     let mut relay = env.start_relay().await?;
     let old = env
         .text("select postrider.emit('order', '1', 'placed', '7', occurred_at => '2020-01-01 12:00Z')::text")

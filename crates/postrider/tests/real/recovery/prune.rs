@@ -17,11 +17,12 @@ const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../sql/outbox_part
 const PRUNE: &str = "prune --older-than 7d --yes";
 
 impl TestEnv {
-    /// Writes an event and returns its id. `occurred_at` is an SQL expression.
+    /// Writes an event as if at the time `occurred_at`, which is an SQL expression, and returns its id.
     async fn write_at(&self, occurred_at: &str, exchange: &str) -> Result<String> {
         self.text(&format!(
-            "insert into postrider.outbox (aggregate_type, aggregate_id, event_type, payload, occurred_at, exchange)
-             values ('order', gen_random_uuid(), 'placed', '{{\"note\": \"{MARKER}\"}}', {occurred_at}, '{exchange}')
+            "insert into postrider.outbox (aggregate_type, aggregate_id, event_type, payload, occurred_at, exchange, insert_order)
+             values ('order', gen_random_uuid(), 'placed', '{{\"note\": \"{MARKER}\"}}', {occurred_at}, '{exchange}',
+               extract(epoch from ({occurred_at})::timestamptz) * 1000000)
              returning id::text"
         ))
         .await

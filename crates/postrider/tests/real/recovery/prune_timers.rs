@@ -15,6 +15,7 @@ async fn database(source: Source, tables: &str, settings: &[(&str, &str)]) -> Re
     env.execute(tables).await?;
     env.admin.expect(source.init_arguments()).await?;
     env.grant().await?;
+    env.backdate_writes().await?;
     Ok(env)
 }
 

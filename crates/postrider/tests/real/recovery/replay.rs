@@ -96,7 +96,8 @@ async fn replay_supports_another_exchange_and_reports_errors() -> Result<()> {
 
     let (printed, _) = expect(&env.admin, "replay --all --dry-run", 0).await?;
     assert_eq!(printed, "1 event in the outbox\n");
-    let (printed, _) = expect(&env.admin, "replay --id nobody", 0).await?;
+    let (printed, stderr) = expect(&env.admin, "replay --id nobody", 1).await?;
+    ensure!(stderr.contains("cannot send \"nobody\""), "{stderr}");
     assert_eq!(printed, "0 events in the outbox\n");
     let (_, stderr) = expect(&env.admin, "replay", 2).await?;
     ensure!(stderr.contains("--since"), "{stderr}");

@@ -2,6 +2,7 @@
 
 mod changes;
 mod fixture;
+mod omitted;
 mod rollbacks;
 
 use anyhow::{Result, ensure};
@@ -61,7 +62,13 @@ async fn run_every_command(source: Source, other_source: Source) -> Result<()> {
     }
     expect_notice(&mistaken, "doctor", 1, "PR-114").await?;
     for line in READING {
-        expect_notice(&mistaken, line, 0, "which outbox.table does not list").await?;
+        expect_notice(
+            &mistaken,
+            line,
+            i32::from(line.starts_with("find")),
+            "which outbox.table does not list",
+        )
+        .await?;
         expect_notice(&ours.admin, line, 0, "has no relay of that name").await?;
     }
     if source == Source::Wal {
@@ -80,7 +87,8 @@ async fn run_every_command(source: Source, other_source: Source) -> Result<()> {
     )
     .await?;
     for line in [&READING[..], &OPERATING].concat() {
-        let (_, stderr) = expect(&ours.operator(), line, 0).await?;
+        // The quarantined row is still invalid, so its message cannot be rebuilt.
+        let (_, stderr) = expect(&ours.operator(), line, i32::from(line.contains("--remap"))).await?;
         assert!(!stderr.contains("postgres.slot"), "{line}: {stderr}");
         assert_eq!(theirs.state().await?, before, "{line}");
     }
@@ -132,6 +140,7 @@ async fn an_outbox_can_move_to_a_new_table() -> Result<()> {
             expect(&service.admin, "init", 0).await?;
         } else {
             expect(&service.admin.clone().set("outbox.table", "earlier,later"), "init", 0).await?;
+            expect(&service.admin, "init", 0).await?;
         }
         env.execute("insert into later (aggregate_id, event_type) values ('42', 'later')").await?;
         // The relay still reads both tables, and would drop the customer's events in each.
@@ -170,7 +179,7 @@ async fn a_table_is_recognized_as_a_partition_and_after_a_rename() -> Result<()>
     env.execute("insert into events values (1, 'customer', '42', 'a'), (2, 'customer', '42', 'b')").await?;
     let (with_table, erase) =
         (|name: &str| env.admin.clone().set("outbox.table", name), "erase --aggregate customer/42 --yes");
-    expect_notice(&with_table("a"), erase, 1, "also reads public.b,").await?;
+    expect_notice(&with_table("a"), erase, 1, "also has public.b,").await?;
     env.execute("alter table events rename to renamed; create view events as table renamed").await?;
     expect_notice(&with_table("renamed"), erase, 0, "erased 2 rows").await
 }

@@ -141,6 +141,15 @@ impl TestEnv {
         .await
     }
 
+    /// Makes all rows that are written from now on count as written long ago, so that their event times decide about pruning.
+    pub(crate) async fn backdate_writes(&self) -> Result<()> {
+        self.execute(
+            "alter table if exists postrider.outbox alter insert_order drop default;
+             insert into postrider.clock (at, below) values ('-infinity', '1000000000000')",
+        )
+        .await
+    }
+
     /// Waits for the message with this id and discards earlier messages.
     pub(crate) async fn wait_message(&self, id: &str) -> Result<Delivery> {
         loop {

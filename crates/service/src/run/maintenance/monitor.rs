@@ -35,8 +35,9 @@ impl Monitor {
 
     pub(in crate::run) fn paused(&mut self, snapshot: &Snapshot) -> Option<Paused> {
         let paused = self.pause.cause(snapshot.saturated)?.clone();
-        let queues = paused.route_to_queue().map(|route| self.queues.queues(route)).unwrap_or_default();
-        Some(Paused { queues, ..paused })
+        let route = paused.exchange_of_queue().zip(paused.routing_key.as_deref());
+        let queues = route.map(|route| self.queues.queues(route)).unwrap_or_default();
+        Some(Paused { queues, has_management: self.queues.is_enabled(), ..paused })
     }
 
     /// The events that keep failing. Queues are looked up for the oldest one that a queue may be rejecting.

@@ -31,6 +31,7 @@ async fn prune(server: &Server, target: &RelayTarget, retention: &Retention) -> 
         warn!(fix = problem.cure.first(), "{}: {}", problem.what, problem.why);
     }
     let limits = prune::Limits::read(&admin, target, prune::delivered_xid(&admin, target).await?).await?;
+    prune::record_time(&admin).await?;
     let mut tables = Vec::new();
     for table in target.tables() {
         tables.push(
@@ -40,7 +41,7 @@ async fn prune(server: &Server, target: &RelayTarget, retention: &Retention) -> 
     Ok(tables)
 }
 
-fn log_result(Pruned { table, rows, partitions, waiting, quarantined, held_by }: &Pruned) {
+fn log_result(Pruned { table, rows, partitions, waiting, quarantined, recent, held_by }: &Pruned) {
     for reason in held_by {
         warn!(table, waiting, "old outbox rows are kept because {reason}");
     }
@@ -48,9 +49,14 @@ fn log_result(Pruned { table, rows, partitions, waiting, quarantined, held_by }:
     if *rows > 0 || partitions > 0 {
         info!(
             table,
-            rows, partitions, waiting, quarantined, "deleted rows of the outbox older than prune.older_than"
+            rows,
+            partitions,
+            waiting,
+            quarantined,
+            recent,
+            "deleted rows of the outbox older than prune.older_than"
         );
     } else {
-        debug!(table, waiting, quarantined, "no row of the outbox to delete");
+        debug!(table, waiting, quarantined, recent, "no row of the outbox to delete");
     }
 }

@@ -27,15 +27,13 @@ pub(super) fn commands(scan: &Scan<'_>, replay: &ShellCommand, events: Vec<Liste
     runs.flat_map(|run| list::commands(&for_table(replay, scan, run[0].table), run)).collect()
 }
 
-/// Limits a replay to the table with this number. The configuration would refuse a route for another table, and only the relay
-/// applies the routes.
+/// Limits a replay to the table with this number.
 pub(in crate::commands::verify) fn for_table(
     replay: &ShellCommand,
     scan: &Scan<'_>,
     table: usize,
 ) -> ShellCommand {
-    let only = format!("outbox.table={}", scan.table_name(table));
-    replay.clone().option("--set", &only).option("--set", "rabbitmq.routes=")
+    replay.clone().option("--table", &scan.table_name(table).to_string())
 }
 
 /// Each change of the table needs another command. This visits the tables in rounds, and puts each event into the first round

@@ -87,6 +87,10 @@ impl QueueLookup {
         }
     }
 
+    pub(super) fn is_enabled(&self) -> bool {
+        self.finder.is_some()
+    }
+
     /// Returns the queues that were last found for the route, and starts another search if one is due.
     pub(super) fn queues(&mut self, (exchange, routing_key): (&str, &str)) -> Vec<String> {
         match self.running.try_join_next() {
@@ -103,7 +107,7 @@ impl QueueLookup {
         if let Some(finder) = self.finder.clone().filter(|_| is_due && self.running.is_empty()) {
             self.started = Some(Instant::now());
             self.running.spawn(async move {
-                let queues = finder.find(&route.0, &route.1).await;
+                let queues = finder.find(&route.0, Some(&route.1)).await;
                 (route, queues)
             });
         }
