@@ -48,6 +48,8 @@
 --     is_written     true once a table that is not read is known to have had a row
 --   mapping     a hash of the settings with which the latest relay builds messages
 --   without_snapshot  the slot's restart_lsn when a gap was last recorded because decoding lacked its snapshot
+--   deletions, repaired  see "Deleted rows" below
+--   is_failover_slot  whether the slot had the failover flag when it was last checked; absent before PostgreSQL 17
 --
 -- postrider.relay.gap_details is an array of gaps, and the columns gap_from and gap_to span all of them. A gap has:
 --   cause       "slot_replaced", "publication_changed", "table_replaced", "table_added", "partition_attached",
@@ -810,6 +812,167 @@ $$;
 comment on function postrider.store_gaps is
     'Internal: replaces the gaps of a slot, merging those with the same table and cause.';
 
+-- Deleted rows
+--
+-- A recovery sends only the rows that still exist. A gap whose rows have been sent therefore moves to the member "repaired" of
+-- the record, and is closed only if nothing shows that rows were deleted. Otherwise it gets "is_lost", and stays until an
+-- operator dismisses it. "sent_at" says when it has moved.
+--
+-- The evidence is the server's count of deleted rows. The member "deletions" of the record has:
+--   counts      for each OID, the count at the last checkpoint but one and at the last. Both are raised by the rows that
+--               Postrider itself has deleted since. They do not advance while a gap is open.
+--   epoch       identifies the statistics that the counts refer to; a crash or a promotion replaces those
+--   deleted_at  when a checkpoint last found that someone else had deleted rows, unless that is more than a day ago
+--   was_reset   true if the statistics were replaced while deleted_at was present, so that they may lack further deletions
+
+create or replace function postrider.known_deletions(coverage jsonb) returns jsonb
+language plpgsql stable set search_path = pg_catalog, pg_temp as $$
+declare
+    stored constant jsonb := coverage -> 'deletions';
+    epoch constant text := concat(extract(epoch from (select stats_reset from pg_stat_archiver)), ' ',
+        extract(epoch from (select stats_reset from pg_stat_database where datname = current_database())));
+begin
+    if stored ->> 'epoch' = epoch then
+        return stored;
+    end if;
+    return jsonb_strip_nulls(jsonb_build_object('epoch', epoch, 'counts', '{}'::jsonb,
+        'deleted_at', stored -> 'deleted_at', 'was_reset', case when stored ? 'deleted_at' then true end));
+end
+$$;
+comment on function postrider.known_deletions is
+    'Internal: returns the recorded counts of deleted rows, as far as they refer to the present statistics.';
+
+create or replace function postrider.repaired_gaps(coverage jsonb) returns jsonb
+language plpgsql stable set search_path = pg_catalog, pg_temp as $$
+declare
+    known jsonb;
+begin
+    if coalesce(coverage -> 'repaired', '[]') = '[]' then
+        return '[]';
+    end if;
+    known := postrider.known_deletions(coverage);
+    return (
+        select jsonb_agg(case when known ? 'was_reset' or exists (
+                select from (select g ->> 'relation' where g ? 'relation'
+                    union all select jsonb_object_keys(coverage -> 'relations') where not g ? 'relation') r (relation)
+                where pg_stat_get_tuples_deleted(relation::oid) > coalesce((known -> 'counts' -> relation ->> 0)::bigint, 0))
+            then g || '{"is_lost": true}' else g end)
+        from jsonb_array_elements(coverage -> 'repaired') g);
+end
+$$;
+comment on function postrider.repaired_gaps is
+    'Internal: returns the gaps whose rows have been sent, and marks those in which rows may have been deleted.';
+
+-- VACUUM FULL and ALTER TABLE also give a table a new file, but they keep its rows.
+create or replace function postrider.was_truncated(relation oid, since bigint) returns boolean
+language plpgsql set search_path = pg_catalog, pg_temp set row_security = off set synchronize_seqscans = off as $$
+declare
+    changed constant bigint := (select postrider.full_xid(xmin) from pg_class where oid = relation and relfilenode <> oid);
+    has_older_row boolean;
+begin
+    if (changed >= since and pg_stat_get_tuples_inserted(relation) > 0) is not true then
+        return false;
+    end if;
+    perform postrider.require_trusted_code(relation, 'select');
+    execute format('select exists (select from only %s where postrider.full_xid(xmin) <= $1)', relation::regclass)
+    into has_older_row using changed;
+    return not has_older_row;
+exception when insufficient_privilege then
+    return true;
+end
+$$;
+comment on function postrider.was_truncated is
+    'Internal: returns true if TRUNCATE may have emptied the table since the given transaction.';
+
+-- The caller closes the gaps in the same transaction. A logical message has no row, so a slot that may have skipped one cannot
+-- be repaired. A table's rows from before it joined the outbox were not events yet when they were deleted.
+create or replace function postrider.note_repaired_gaps(slot_name text, only_copied boolean, has_messages boolean)
+returns void language plpgsql set search_path = pg_catalog, pg_temp as $$
+declare
+    relations constant jsonb := (select coverage -> 'relations' from postrider.relay where slot = slot_name for update);
+    repaired jsonb;
+begin
+    select jsonb_agg((g - 'copied') || jsonb_strip_nulls(jsonb_build_object('sent_at', now(), 'is_lost', nullif(case
+        when g ? 'relation' then not exists (select from pg_class where oid = (g ->> 'relation')::oid)
+            or postrider.was_truncated((g ->> 'relation')::oid, (g ->> 'from')::bigint)
+        else has_messages or exists (
+            select from jsonb_object_keys(relations) r where postrider.was_truncated(r::oid, (g ->> 'from')::bigint))
+        end, false))))
+    into repaired from jsonb_array_elements(postrider.recorded_gaps(slot_name)) g
+    where (g @> '{"copied": true}' or not only_copied)
+        and not (g ->> 'cause' in ('table_added', 'partition_attached') and g @> '{"from": 0}');
+    update postrider.relay
+    set coverage = coalesce(coverage, '{}') || jsonb_build_object('repaired', coalesce(coverage -> 'repaired', '[]') || repaired)
+    where slot = slot_name and repaired is not null;
+end
+$$;
+comment on function postrider.note_repaired_gaps is
+    'Internal: records that the rows of a slot''s gaps have been sent, as far as they exist.';
+
+-- A session reports its deletions up to about ten seconds late, so a repaired gap is watched for longer than that. The function
+-- takes no transaction ID unless something has changed.
+create or replace function postrider.review_deletions(slot_name text) returns void
+language plpgsql set search_path = pg_catalog, pg_temp as $$
+declare
+    relay record;
+    known jsonb;
+    change jsonb;
+begin
+    select coverage, gap_from into relay from postrider.relay where slot = slot_name;
+    if relay.coverage @? '$.repaired[*] ? (!exists(@.is_lost))' then
+        select jsonb_build_object('repaired', coalesce(jsonb_agg(g), '[]')) into change
+        from jsonb_array_elements(postrider.repaired_gaps(relay.coverage)) g
+        where g ? 'is_lost' or (g ->> 'sent_at')::timestamptz > now() - interval '15 seconds';
+    elsif relay.gap_from is null then
+        known := postrider.known_deletions(relay.coverage);
+        select jsonb_build_object('deletions', jsonb_strip_nulls(jsonb_build_object('epoch', known -> 'epoch',
+            'counts', coalesce(jsonb_object_agg(relation, jsonb_build_array(last, greatest(last, present))), '{}'),
+            'deleted_at', case when bool_or(present > last) then to_jsonb(now())
+                when (known ->> 'deleted_at')::timestamptz > now() - interval '1 day' then known -> 'deleted_at' end)))
+        into change
+        from jsonb_object_keys(relay.coverage -> 'relations') relation, pg_stat_get_tuples_deleted(relation::oid) present,
+            coalesce((known -> 'counts' -> relation ->> 1)::bigint, 0) last
+        where greatest(last, present) > 0
+        having count(*) > 0 or relay.coverage ? 'deletions';
+    end if;
+    if relay.coverage || change <> relay.coverage then
+        -- A wait for a synchronous standby would hold the lock on the row.
+        perform set_config('synchronous_commit', 'local', true);
+        update postrider.relay r set coverage = r.coverage || change where r.coverage = relay.coverage
+            and r.slot in (select slot from postrider.relay where slot = slot_name for update skip locked);
+    end if;
+end
+$$;
+comment on function postrider.review_deletions is
+    'Internal: decides about the repaired gaps of a slot, or else records its tables'' counts of deleted rows for a checkpoint.';
+
+-- "deleted" has the number of rows for each OID. Only the tables from which the caller may delete count.
+create or replace function postrider.excuse_deletions(deleted jsonb) returns void
+language plpgsql security definer set search_path = pg_catalog, pg_temp set row_security = off as $$
+declare
+    caller constant name := coalesce(nullif(current_setting('role'), 'none'), session_user);
+    relation text;
+    number bigint;
+begin
+    perform set_config('synchronous_commit', 'local', true);
+    for relation, number in
+        select key, value::bigint from jsonb_each_text(deleted)
+        where value::bigint > 0 and exists (
+            select from (select key::oid union select relid from pg_partition_ancestors(key::oid)) t (oid)
+            where has_table_privilege(caller, t.oid, 'delete'))
+    loop
+        update postrider.relay r set coverage = r.coverage || (
+            select jsonb_build_object('deletions', jsonb_set(known, array['counts', relation], jsonb_build_array(
+                coalesce((known -> 'counts' -> relation ->> 0)::bigint, 0) + number,
+                coalesce((known -> 'counts' -> relation ->> 1)::bigint, 0) + number)))
+            from postrider.known_deletions(r.coverage) known)
+        where r.coverage -> 'relations' ? relation;
+    end loop;
+end
+$$;
+comment on function postrider.excuse_deletions is
+    'Internal: records that prune or erase has deleted outbox rows, so that those do not count as lost in a gap.';
+
 -- The check
 --
 -- check_coverage comes first, and its steps follow in the order in which it calls them. find_gaps lists the reasons for a
@@ -833,7 +996,8 @@ comment on function postrider.store_gaps is
 --   growing_gaps  the gaps of tables that init has added but neither the relay nor the list has. They have no end, and are
 --              stored when the table is read again or removed.
 --   tables     the life cycles, without those of listed tables that the relay reads as usual
---   former, mapping  as in the record
+--   former, mapping, is_failover_slot  as in the record
+--   repaired   the result of repaired_gaps
 --   relations  {oid, root, table, name, problem} for each observed relation; root is true for an outbox table
 --   children   the names of inheritance children that are not outbox tables
 --   other_exclusions  if the publication's EXCEPT list has an outbox table, the names of the other tables in that list
@@ -1173,6 +1337,8 @@ begin
         'tables', (select coalesce(jsonb_object_agg(key, value), '{}') from jsonb_each(outcome.life_cycles)
             where value ->> 'state' <> 'active' or value ? 'unread_from' or key <> all (observed.tables)),
         'mapping', relay.coverage -> 'mapping',
+        'is_failover_slot', relay.coverage -> 'is_failover_slot',
+        'repaired', postrider.repaired_gaps(relay.coverage),
         'gaps', postrider.named_gaps(gaps),
         'growing_gaps', postrider.named_gaps(growing_gaps),
         'relations', (select coalesce(jsonb_agg(jsonb_build_object('oid', key::bigint, 'root', value ->> 'root' = key,
@@ -1393,7 +1559,9 @@ grant execute on function postrider.full_xid, postrider.ended_below, postrider.o
     postrider.mark_unread_tables, postrider.coverage_baseline, postrider.observe_tables, postrider.has_active_reader,
     postrider.compare_coverage, postrider.find_gaps, postrider.coverage_outcome, postrider.is_record_outdated,
     postrider.store_coverage, postrider.report_coverage, postrider.named_gaps, postrider.other_exclusions,
-    postrider.observe_still_captured, postrider.as_polling_gaps, postrider.keep_leased_names to public;
+    postrider.observe_still_captured, postrider.as_polling_gaps, postrider.keep_leased_names,
+    postrider.known_deletions, postrider.repaired_gaps, postrider.was_truncated, postrider.note_repaired_gaps,
+    postrider.review_deletions, postrider.excuse_deletions to public;
 
 -- The statements end here.
     execute list_own_objects into own_after;

@@ -15,10 +15,14 @@ use crate::writer::{Backlog, Load, Writer, create_shop};
 
 const ROLES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../sql/roles.sql");
 const RELAY_ROLE: &str = "postrider_relay";
+const AUTOMATIC: [&str; 2] = ["recover.auto", "quarantine.auto_retry"];
 const RELAY_PASSWORD: &str = "relay-secret";
 
 /// A database, slot, publication, exchange and queue named after one [`Scope`], and the binary configured to
 /// use them.
+///
+/// Most tests examine a gap or a quarantined event before they resolve it with a command, so the relay does neither by itself.
+/// [`Self::use_defaults`] restores that.
 #[derive(Clone, Debug)]
 pub struct TestEnv {
     /// The database and the broker.
@@ -56,8 +60,16 @@ impl TestEnv {
             .set("postgres.publication", scope.name())
             .set("rabbitmq.url", scope.amqp_url())
             .set("rabbitmq.exchange", scope.name());
+        let admin = AUTOMATIC.iter().fold(admin, |admin, key| admin.set(key, "false"));
         let program = admin.clone().set("postgres.url", scope.postgres_url(RELAY_ROLE, RELAY_PASSWORD));
         Self { scope, program, admin, queue }
+    }
+
+    /// Lets the relay recover and retry by itself, as it does by default.
+    pub fn use_defaults(&mut self) {
+        for program in [&mut self.admin, &mut self.program] {
+            *program = AUTOMATIC.iter().fold(program.clone(), |program, key| program.unset(key));
+        }
     }
 
     /// Runs `roles.sql` and gives the relay's role its password.

@@ -5,6 +5,7 @@ mod column_types;
 mod completions;
 mod doctor;
 mod erase;
+mod existing_rows;
 mod find;
 mod from_table;
 mod inbox;

@@ -111,6 +111,9 @@ async fn preflight_findings(admin: &Admin, target: &RelayTarget, inspection: &In
     for problem in inspection.check_no_gap(target).err().into_iter().chain(children) {
         findings.push(Finding { cause: FindingCode::Gap, ..Finding::nonfatal(problem) });
     }
+    if let Err(loss) = inspection.check_no_loss(target) {
+        findings.push(Finding { cause: FindingCode::Gap, ..Finding::fatal(loss) });
+    }
     let columns = inspection.check_generated_columns(target).and(inspection.check_payload_type(target));
     findings.extend(columns.and(inspection.check_id_type(target)).err().map(Finding::fatal));
     findings

@@ -83,6 +83,7 @@ pub use source::backfill::{Backfill, BackfillProgress, BackfillReader};
 pub use source::failover::{Continuity, DeliveredPosition, TimelineHistory};
 pub use source::polling::PollStream;
 pub use source::polling::lease::{Lease, LeaseHolder};
+pub use source::polling::trigger_versions::TriggerVersions;
 pub use source::wal::create_slot::SlotOptions;
 pub use source::wal::progress::{Blocker, Progress};
 pub use source::wal::slot_stream::SlotStream;

@@ -23,6 +23,6 @@ pub use init::{
 pub use owners::mixed_owners;
 pub use plan::changed_objects;
 pub use polling::polling_plan;
-pub use recover::{dismiss_gaps, record_moved_slot, repair};
+pub use recover::{dismiss_gaps, record_early_rows, record_moved_slot, repair, repair_in_part};
 pub use slot::{slot_advance, slot_create, slot_drop, slot_forget, slot_list};
 pub use switch::{switch_to_polling, switch_to_wal};

@@ -105,8 +105,6 @@ services:
       POSTRIDER_POSTGRES_URL: postgres://postrider_relay:relay@postgres/shop?sslmode=disable
       POSTRIDER_RABBITMQ_URL: amqp://relay:relay@rabbitmq/shop
       POSTRIDER_LIMITS_SPILL_BYTES: "1073741824"
-      POSTRIDER_RECOVER_AUTO: "true"
-      POSTRIDER_QUARANTINE_AUTO_RETRY: "true"
     ports: ["127.0.0.1:${STATUS_PORT:-9465}:9465"]
     depends_on:
       roles: { condition: service_completed_successfully }

@@ -243,6 +243,14 @@ pub struct Recover {
     pub failover: bool,
 }
 
+impl Config {
+    /// Whether the relay recovers by itself. Only an operator can decide about rows whose filtered columns may have changed
+    /// since the insert, and about events that would get new ids, which no inbox recognizes as duplicates.
+    pub fn recovers(&self) -> bool {
+        self.recover.auto && self.outbox.only.is_empty() && !self.outbox.names.id.is_empty()
+    }
+}
+
 impl Recover {
     /// Adds `--no-failover` to the steps of a fix that may create the slot, because those commands do not read this section.
     pub fn adapt_fix(self, steps: &mut [String]) {

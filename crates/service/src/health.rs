@@ -166,7 +166,7 @@ impl SlotFigures {
             confirmed_flush_lsn: slot.and_then(|slot| slot.confirmed_flush_lsn),
             restart_lsn: slot.and_then(|slot| slot.restart_lsn),
             safe_bytes: slot.and_then(|slot| slot.safe_wal_size),
-            gaps: inspection.gaps().len() as u64,
+            gaps: (inspection.gaps().len() + inspection.unrecoverable_gaps().len()) as u64,
             unread_tables: tables::neglected(inspection),
             wal_status: slot.and_then(|slot| slot.wal_status.clone()),
         }

@@ -168,7 +168,7 @@ impl<'a> Driver<'a> {
             driver.init(name).await?;
         }
         for &name in driver.setup.relays() {
-            driver.start_relay(name, model, false).await?;
+            driver.start_relay(name, model).await?;
         }
         Ok(driver)
     }
@@ -385,7 +385,7 @@ impl<'a> Driver<'a> {
                 self.clusters.restore(self.setup.source).await?;
                 self.reconnect().await?;
                 for &name in self.setup.relays() {
-                    self.program(name, ADMIN).expect(&["recover"]).await?;
+                    recover(&self.program(name, ADMIN), model).await?;
                     self.init(name).await?;
                 }
                 if self.setup.table == Table::Own {
@@ -393,7 +393,7 @@ impl<'a> Driver<'a> {
                 }
                 self.grant_second_table().await?;
                 for &name in self.setup.relays() {
-                    self.start_relay(name, model, false).await?;
+                    self.start_relay(name, model).await?;
                 }
             }
         }
@@ -433,7 +433,7 @@ impl<'a> Driver<'a> {
             }
             RelayAction::AutoRecover if !is_wal => self.admin.batch_execute(&enable).await?,
             RelayAction::Start | RelayAction::AutoRecover => {}
-            RelayAction::Recover => _ = admin.expect(&["recover"]).await?,
+            RelayAction::Recover => recover(&admin, model).await?,
             RelayAction::Forget => {
                 self.forget(name).await?;
                 admin.expect(&["init", "--source", "wal", "--existing", "publish"]).await?;
@@ -444,7 +444,7 @@ impl<'a> Driver<'a> {
             }
             RelayAction::Advance => self.give_up(name, "slot advance --to end", &model.report).await?,
         }
-        self.start_relay(name, model, action == RelayAction::AutoRecover).await
+        self.start_relay(name, model).await
     }
 
     fn relay_program(&self, name: RelayName) -> Program {
@@ -455,8 +455,8 @@ impl<'a> Driver<'a> {
         program
     }
 
-    async fn start_relay(&mut self, name: RelayName, model: &Model, recovers: bool) -> Result<()> {
-        let program = self.relay_program(name).set("recover.auto", recovers.to_string());
+    async fn start_relay(&mut self, name: RelayName, model: &Model) -> Result<()> {
+        let program = self.relay_program(name);
         let deployment = &mut self.deployments[name as usize];
         deployment.listed = None;
         let process = deployment.process.insert(program.run()?);
@@ -548,12 +548,23 @@ fn configure(program: Program, setup: &Setup, name: RelayName) -> Program {
     } else if setup.table == Table::Own {
         settings.push(("outbox.aggregate_id", "customer"));
     }
-    if setup.has(Feature::AutoRetry) {
-        settings.push(("quarantine.auto_retry", "true"));
+    if !setup.has(Feature::AutoRetry) {
+        settings.push(("quarantine.auto_retry", "false"));
     }
     if setup.has(Feature::Properties) {
         settings.extend([("message.reply_to", "reply.{id}"), ("message.content_encoding", "identity")]);
     }
     let program = own_table::with_settings(program, Settings::at_start(setup), name);
     settings.into_iter().fold(program, |program, (key, value)| program.set(key, value))
+}
+
+/// Part of the error for a gap that stays open after a recovery.
+const MAY_BE_LOST: &str = "events may be lost";
+
+/// Runs `recover`. It may report a loss only if a row has been deleted.
+async fn recover(admin: &Program, model: &Model) -> Result<()> {
+    let output = admin.output(&["recover"]).await?;
+    let is_justified = output.stderr.contains(MAY_BE_LOST) && model.has_removed_rows();
+    ensure!(output.code == Some(0) || is_justified, "recover has failed: {output}");
+    Ok(())
 }

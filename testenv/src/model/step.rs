@@ -76,7 +76,7 @@ words! {
         Filter = "filter",
         /// The row with the label 0 is older than the relays. This needs a table that exists before `init`.
         OldRow = "old-row",
-        /// `quarantine.auto_retry = true`.
+        /// `quarantine.auto_retry` is on, as it is by default.
         AutoRetry = "auto-retry",
         /// Whenever a relay runs, a standby relay runs beside it.
         Standby = "standby",

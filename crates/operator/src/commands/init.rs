@@ -20,7 +20,7 @@ use postrider_service::run::recovery::plan::{Policy, Step};
 
 use self::summary::{Summary, print_main_objects, table_list};
 use self::table_changes::{TableChanges, is_gap_of_added_table};
-use super::backfill;
+use super::{backfill, existing_rows};
 use crate::cli::{self, Init};
 
 /// What `init` has decided to do for a relay.
@@ -29,6 +29,8 @@ struct Plan {
     change: Change,
     /// The rows of `--existing publish`.
     backfill: Option<Backfill>,
+    /// The relay is new, and nobody has decided about older rows because there were none.
+    expects_no_rows: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -94,6 +96,7 @@ async fn plan(config: &Config, init: &Init, admin: &Admin, target: &RelayTarget)
     }
     report::add("source", source);
     check_subscribers(init, admin, Some((target, source))).await?;
+    let mut expects_no_rows = false;
     let change = if Box::pin(own_poller::must_start_over(config, init, admin, target, &rows)).await? {
         Change::StartOver
     } else {
@@ -101,11 +104,20 @@ async fn plan(config: &Config, init: &Init, admin: &Admin, target: &RelayTarget)
             Ok(true) if source == recorded => Change::Update,
             Ok(true) => Change::SwitchSource,
             Err(error) if source != recorded => return Err(error.into()),
+            Ok(false) => {
+                // With marking, the rows say which of them are unsent, and the decision can be made later.
+                expects_no_rows = init.existing.is_none() && config.outbox.marking().is_none();
+                Change::Create
+            }
             // The installation explains a failed inspection better.
-            Ok(false) | Err(_) => Change::Create,
+            Err(_) => Change::Create,
         }
     };
-    Ok(Plan { source, change, backfill: (init.existing == Some(cli::Existing::Publish)).then_some(rows) })
+    if expects_no_rows {
+        existing_rows::refuse(admin, target, source).await?;
+    }
+    let backfill = (init.existing == Some(cli::Existing::Publish)).then_some(rows);
+    Ok(Plan { source, change, backfill, expects_no_rows })
 }
 
 /// Gives up the rest of an interrupted backfill, if there is one.
@@ -146,6 +158,9 @@ async fn install(
         }
     }
     summary.print_schema();
+    if plan.expects_no_rows {
+        existing_rows::record_late_arrivals(admin, target).await?;
+    }
     Box::pin(record_older_rows(config, init, admin, target, plan)).await?;
     // A plain init of a second relay must not remove the comment of one that polls the same table.
     if init.source == Some(cli::Source::Wal) {

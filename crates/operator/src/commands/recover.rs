@@ -9,7 +9,7 @@ use postrider_postgres::preflight::{self, Intent, tables};
 use postrider_postgres::source::SlotProof;
 use postrider_postgres::{
     Admin, BackfillProgress, DeliveredBefore, Error, Inspection, Recovery, RelayTarget, Skipped, SlotRepair,
-    SourceFacts, setup, source,
+    setup, source,
 };
 use postrider_service::config::{Config, build};
 use postrider_service::output::table::{count, escape};
@@ -47,6 +47,18 @@ pub async fn recover(config: &Config, args: &Recover) -> anyhow::Result<ExitCode
         (step, seen) = driver.preview(&admin, &target).await?;
     }
     if step == Step::Done {
+        if let Err(loss) = seen.inspection.check_no_loss(&target) {
+            if !args.dismiss && !args.dry_run {
+                return Err(Error::from(loss).into());
+            }
+            report::add("problem", &loss.what);
+            print(&format!("found: {}\n", escape(&loss.what)))?;
+            return if args.dismiss {
+                dismiss(&admin, &target, args.yes).await
+            } else {
+                Ok(ExitCode::SUCCESS)
+            };
+        }
         return report_no_gap(&admin, &target, &seen, interrupted).await;
     }
     let Some(recovery) = driver.recovery_at(step, &seen) else { return Err(seen.into_error().into()) };
@@ -74,6 +86,7 @@ pub async fn recover(config: &Config, args: &Recover) -> anyhow::Result<ExitCode
         exit = backfill::drain_slot(config, &admin, &target).await?;
     }
     if exit == ExitCode::SUCCESS {
+        preflight::inspect(&admin, &target).await?.check_no_loss(&target).map_err(Error::from)?;
         print("next: postrider run\n")?;
     }
     Ok(exit)
@@ -125,14 +138,6 @@ fn print_caveats(backfill_config: &Config, inspection: &Inspection, recovery: &R
             "every row is sent; if you trust the event times, --margin 1h skips those more than an hour before the last checkpoint",
         );
     }
-    notice(match inspection.source() {
-        SourceFacts::Wal(_) => {
-            "an event that the slot has missed cannot be recovered if its row was deleted or it was a logical message"
-        }
-        SourceFacts::Polling(_) => {
-            "an event that the trigger has missed cannot be recovered if its row was deleted"
-        }
-    });
     if !backfill_config.outbox.only.is_empty() {
         notice(
             "outbox.only is applied to the rows as they are now; use --include-filtered if those columns change after the insert",
@@ -148,14 +153,19 @@ fn print_caveats(backfill_config: &Config, inspection: &Inspection, recovery: &R
 async fn dismiss(admin: &Admin, target: &RelayTarget, confirmed: bool) -> anyhow::Result<ExitCode> {
     if !confirmed {
         return Ok(unconfirmed(
-            "these rows would never be sent, and prune could delete them; nothing was changed, add --yes to confirm",
+            "missed events would never be sent, and prune could delete their rows; nothing was changed, add --yes to confirm",
         ));
     }
     for gap in setup::dismiss_gaps(admin, target, |_| true).await? {
         Skipped::Gap(&gap).record(admin, target.slot()).await?;
         report::add("dismissed", gap);
     }
-    tables::check_all_are_read(&preflight::inspect(admin, target).await?, target).map_err(Error::from)?;
+    let inspection = preflight::inspect(admin, target).await?;
+    preflight::dismiss_losses(admin, target.slot()).await?;
+    for gap in inspection.unrecoverable_gaps() {
+        report::add("dismissed", gap);
+    }
+    tables::check_all_are_read(&inspection, target).map_err(Error::from)?;
     print("the gap is dismissed\n")?;
     Ok(ExitCode::SUCCESS)
 }

@@ -162,8 +162,15 @@ async fn create(config: &Config, name: &str, options: SlotOptions, json: bool) -
     if is_new && let Some(problem) = marking::check_partition_keys(&admin, &target).await?.pop() {
         return Err(postrider_postgres::Error::from(problem).into());
     }
+    let expects_no_rows = is_new && config.outbox.marking().is_none();
+    if expects_no_rows {
+        super::existing_rows::refuse(&admin, &target, postrider_postgres::Source::Wal).await?;
+    }
     marking::delete_orphaned_receipts(&admin, name).await?;
     let created = setup::slot_create(&admin, &target, options, on_progress).await?;
+    if expects_no_rows {
+        super::existing_rows::record_late_arrivals(&admin, &target).await?;
+    }
     if is_new {
         marking::record_set_up(&admin, &target, Some(Skipped::Undecided)).await?;
     }

@@ -210,8 +210,12 @@ async fn query(admin: &Admin, target: &RelayTarget) -> Result<Report, Error> {
                 (inspection.standbys.missing_synchronous()?, StandbyFacts::MISSING_ADVICE.to_owned());
             Some(Problem { what, why, cure: Vec::new() })
         }),
-        gaps: inspection.gaps(),
-        gap_summary: inspection.check_no_gap(target).err().map(Problem::from),
+        gaps: [inspection.gaps(), inspection.unrecoverable_gaps()].concat(),
+        gap_summary: inspection
+            .check_no_gap(target)
+            .and(inspection.check_no_loss(target))
+            .err()
+            .map(Problem::from),
         quarantine_error: quarantine.as_ref().err().map(Error::to_string),
         quarantine: quarantine.ok(),
         unmarked: Unmarked::read(admin, target.slot()).await.unwrap_or_default(),

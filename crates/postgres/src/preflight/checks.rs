@@ -439,8 +439,8 @@ impl Inspection {
     pub fn coverage_warnings(&self, target: &RelayTarget) -> Vec<String> {
         let children = self.coverage.as_ref().and_then(|coverage| coverage.check_no_children().err());
         let slot = self.poller().and_then(|poller| poller.check_no_slot(target).err());
-        let problems =
-            [slot, self.check_no_gap(target).err(), self.check_not_renamed(target).err(), children];
+        let (gap, loss) = (self.check_no_gap(target).err(), self.check_no_loss(target).err());
+        let problems = [slot, gap, loss, self.check_not_renamed(target).err(), children];
         problems.into_iter().flatten().map(|problem| format!("{}: {}", problem.what, problem.why)).collect()
     }
 }

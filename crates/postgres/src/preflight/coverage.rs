@@ -6,6 +6,7 @@
 //!
 //! With polling, the triggers take the place of the publication, and [`PollerFacts`] completes the result.
 
+pub(crate) mod deleted_rows;
 pub(crate) mod gap;
 pub(crate) mod slot_gap;
 
@@ -20,6 +21,7 @@ use crate::connect::admin::{Admin, QUERY_TIMEOUT};
 use crate::connect::client::Parameter;
 use crate::connect::sqlstate::Operation;
 use crate::error::{Error, FatalProblem, Reason};
+use crate::preflight::coverage::deleted_rows::Repaired;
 use crate::preflight::coverage::gap::Gap;
 use crate::preflight::source_kind::Source;
 use crate::preflight::tables::life_cycle::Entry;
@@ -37,6 +39,10 @@ pub struct Coverage {
     /// The recorded gaps, and those that this comparison found.
     #[serde(deserialize_with = "without_growing_gaps")]
     pub(crate) gaps: Vec<Gap>,
+    /// `None` on the schema of an earlier release.
+    repaired: Option<Vec<Repaired>>,
+    /// Whether the slot had the failover flag when it was last checked, if that is recorded.
+    pub is_failover_slot: Option<bool>,
     relations: Vec<Relation>,
     former: Vec<FormerTable>,
     #[serde(flatten)]
@@ -317,7 +323,9 @@ pub(crate) async fn cached_coverage(
     let coverage = parse(&json)?;
     // The version does not show the first row of a table that is not read.
     let reads_all = !coverage.life_cycles.tables.values().any(Entry::is_neglected);
-    if !coverage.changed && coverage.gaps.is_empty() && coverage.children.is_empty() && reads_all {
+    let has_gaps =
+        !coverage.gaps.is_empty() || coverage.repaired.as_ref().is_some_and(|gaps| !gaps.is_empty());
+    if !coverage.changed && !has_gaps && coverage.children.is_empty() && reads_all {
         *cache() = key.map(|key| (key, json));
     }
     Ok(Some(coverage))

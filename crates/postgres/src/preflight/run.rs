@@ -8,7 +8,7 @@ use tokio_postgres::Row;
 use crate::connect::admin::{Admin, QUERY_TIMEOUT};
 use crate::connect::sqlstate::Operation;
 use crate::error::Error;
-use crate::preflight::coverage::{self, Mode, PollerFacts, cached_coverage};
+use crate::preflight::coverage::{self, Mode, PollerFacts, cached_coverage, deleted_rows};
 use crate::preflight::inspect::{self, Expected, Inspection};
 use crate::preflight::relay_row;
 use crate::preflight::restore::renumber_restored_rows;
@@ -154,6 +154,9 @@ pub async fn check(admin: &Admin, target: &RelayTarget, walsender: Option<i32>) 
     if holder.is_none() || inspection.coverage.as_ref().is_some_and(|coverage| !coverage.recorded) {
         record_coverage(admin, target, &mut inspection, Mode::Record).await?;
     }
+    if holder == walsender {
+        record_failover_flag(admin, target, &inspection).await?;
+    }
     if let Some(ours) = walsender {
         if holder != Some(ours) {
             let state = holder.map_or("free".to_owned(), |pid| format!("held by pid {pid}"));
@@ -166,6 +169,26 @@ pub async fn check(admin: &Admin, target: &RelayTarget, walsender: Option<i32>) 
         record_checkpoint(admin, target, &inspection, false).await?;
     }
     Ok(inspection)
+}
+
+/// Records whether the slot has the failover flag, because that cannot be seen once the slot is lost.
+async fn record_failover_flag(
+    admin: &Admin,
+    target: &RelayTarget,
+    inspection: &Inspection,
+) -> Result<(), Error> {
+    let flag = inspection.slot.as_ref().and_then(|slot| slot.failover);
+    let recorded = inspection.coverage.as_ref().and_then(|coverage| coverage.is_failover_slot);
+    // The schema of an earlier release does not report the recorded flag.
+    if let Some(flag) = flag.filter(|_| flag != recorded && inspection.repaired_gaps().is_some()) {
+        let statement = format!(
+            r#"update postrider.relay set coverage = coverage || '{{"is_failover_slot": {flag}}}'
+               where slot in (select slot from postrider.relay where slot = $1 for update skip locked) and {}"#,
+            relay_row::COMMITS_LOCALLY
+        );
+        admin.execute("record the failover flag", Operation::Relay, &statement, target.slot()).await?;
+    }
+    Ok(())
 }
 
 /// Records the target's slot in `postrider.relay`. See [`relay_row::write`].
@@ -218,14 +241,15 @@ pub(crate) async fn record_checkpoint(
         inspection.checkpoint.as_ref(),
         last,
     );
-    let Some(checkpoint) = due else { return Ok(()) };
+    let Some(checkpoint) = due else { return deleted_rows::review(admin, target, inspection, false).await };
     let parameters = [target.slot(), &checkpoint.xid, &checkpoint.at];
     let statement = relay_row::checkpoint(Some(confirmed));
     // Each write to the quarantine locks the relay's row, so under load most attempts store nothing.
     if admin.execute_with("record a checkpoint", Operation::Relay, &statement, &parameters).await? == 0 {
         admin.0.checkpoints.retry(checkpoint);
+        return Ok(());
     }
-    Ok(())
+    deleted_rows::review(admin, target, inspection, true).await
 }
 
 async fn inspect_prepared(admin: &Admin, target: &RelayTarget) -> Result<Inspection, Error> {

@@ -143,7 +143,9 @@ async fn prune_table(
             let began = Instant::now();
             let delete = facts.delete(&outbox, &batch, &is_deletable, archive.as_deref());
             let deleted = retry_while_locked(admin, PRUNE, &delete, &[]).await?;
-            pruned.rows += deleted.first().map_or(0, |row| row.get::<_, i64>("deleted").cast_unsigned());
+            let rows = deleted.first().map_or(0, |row| row.get::<_, i64>("deleted").cast_unsigned());
+            preflight::excuse_deletions(admin, &format!(r#"{{"{}": {rows}}}"#, batch.relation)).await?;
+            pruned.rows += rows;
             done += 1;
             on_progress(done, all);
             sleep(began.elapsed()).await;

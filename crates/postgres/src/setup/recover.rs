@@ -16,7 +16,7 @@ use crate::preflight::coverage::Mode;
 use crate::preflight::coverage::gap::{Gap, update_gaps};
 use crate::preflight::coverage::slot_gap::SlotGap;
 use crate::preflight::source_kind::Source;
-use crate::source::backfill::Backfill;
+use crate::source::backfill::{Backfill, Completes};
 use crate::source::wal::create_slot::SlotOptions;
 use crate::source::wal::progress::Progress;
 use crate::sql::quote::literal;
@@ -100,9 +100,18 @@ pub async fn repair(
         return ensure_slot(admin, target, options, Some(&recovery.backfill), on_progress).await.map(drop);
     }
     wait_for_writers(admin, target, options.wait).await?;
-    source::backfill_slot(admin, target, &recovery.backfill, recovery.slot == SlotRepair::Keep)
-        .await
-        .map(drop)
+    let completes = if recovery.slot == SlotRepair::Keep { Completes::SlotAndGaps } else { Completes::Gaps };
+    source::backfill_slot(admin, target, &recovery.backfill, completes).await.map(drop)
+}
+
+/// Copies the committed rows of a healthy slot's gaps, after [`repair`] has found open transactions. The gaps stay open.
+pub async fn repair_in_part(admin: &Admin, target: &RelayTarget, backfill: &Backfill) -> Result<(), Error> {
+    source::backfill_slot(admin, target, backfill, Completes::Nothing).await.map(drop)
+}
+
+/// Records every row as a gap, because rows were committed while a new relay was being set up.
+pub async fn record_early_rows(admin: &Admin, slot: &str) -> Result<(), Error> {
+    SlotGap::EarlyRows.record(admin, slot).await
 }
 
 /// Whether the publication and the table for a backfill's rows exist.

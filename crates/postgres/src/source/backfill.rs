@@ -26,6 +26,7 @@ use crate::connect::sqlstate::Operation;
 use crate::error::{Error, FatalProblem, Reason};
 use crate::outbox_table::{Column, Outbox, create_helper_functions};
 use crate::preflight;
+use crate::preflight::coverage::deleted_rows::note_repair;
 use crate::preflight::coverage::gap::update_gaps;
 use crate::preflight::inspect::Inspection;
 use crate::preflight::source_kind::Source;
@@ -190,22 +191,33 @@ pub(crate) async fn create_slot_with_backfill(
         format!("begin isolation level repeatable read; set transaction snapshot {}", literal(&snapshot));
     connection.batch("import the slot's snapshot", Operation::Backfill, &begin).await?;
     drop(exporter);
-    let rows = commit_backfill(&connection, target, backfill, true, "slot_lsn - 1").await?;
+    let rows = commit_backfill(&connection, target, backfill, Completes::SlotAndGaps, "slot_lsn - 1").await?;
     on_progress(Progress::Object { object: format!("list of {rows} existing rows"), created: true });
     Ok(())
 }
 
-/// Copies rows for a slot that already exists, and also records the slot if `record_slot` is set. Returns their number.
+/// What a backfill settles besides sending its rows.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Completes {
+    /// Transactions from the time of the gaps are still open, so the gaps remain.
+    Nothing,
+    /// The gaps are closed once the rows are sent.
+    Gaps,
+    /// The slot is also recorded as it is.
+    SlotAndGaps,
+}
+
+/// Copies rows for a slot that already exists. Returns their number.
 pub(crate) async fn backfill_slot(
     admin: &Admin,
     target: &RelayTarget,
     backfill: &Backfill,
-    record_slot: bool,
+    completes: Completes,
 ) -> Result<u64, Error> {
     let connection = admin.second_connection().await?;
     connection.batch(COPY_ROWS, Operation::Backfill, "begin isolation level repeatable read").await?;
     // The position is unique, because no commit record starts one byte before the end of the WAL.
-    commit_backfill(&connection, target, backfill, record_slot, "pg_current_wal_insert_lsn() - 1").await
+    commit_backfill(&connection, target, backfill, completes, "pg_current_wal_insert_lsn() - 1").await
 }
 
 /// Copies the rows, records the backfill at the SQL expression `position`, and commits.
@@ -215,7 +227,7 @@ async fn commit_backfill(
     admin: &Admin,
     target: &RelayTarget,
     backfill: &Backfill,
-    record_slot: bool,
+    completes: Completes,
     position: &str,
 ) -> Result<u64, Error> {
     let selection = select_rows(admin, target, backfill).await?;
@@ -225,7 +237,7 @@ async fn commit_backfill(
     };
     let mut statements =
         vec![update(&format!("existing_rows = {rows}, existing_sent = 0, existing_lsn = {position}"))];
-    if record_slot {
+    if completes == Completes::SlotAndGaps {
         preflight::record_slot(admin, Operation::Backfill, target).await?;
         // Keep the old checkpoint, in case this slot is also lost before the backfill finishes.
         statements.push(match backfill.delivered.as_ref().and_then(DeliveredBefore::transaction) {
@@ -233,7 +245,9 @@ async fn commit_backfill(
             None => update("confirmed_xid = null, confirmed_at = null"),
         });
     }
-    statements.push(update_gaps(target.slot(), r#"g || '{"copied": true}'"#, "true"));
+    if completes != Completes::Nothing {
+        statements.push(update_gaps(target.slot(), r#"g || '{"copied": true}'"#, "true"));
+    }
     admin.batch("record the backfill", Operation::Backfill, &(statements.join("; ") + "; commit")).await?;
     Ok(rows)
 }
@@ -320,8 +334,10 @@ pub async fn finish_backfill(admin: &Admin, target: &RelayTarget) -> Result<Opti
     let Some(sent) = inspection.backfill() else { return Ok(None) };
     let slot = literal(target.slot());
     let close_gaps = update_gaps(target.slot(), "g", r#"not g @> '{"copied": true}'"#);
+    let note_repair = note_repair(&inspection, target, true).filter(|_| sent.is_all()).unwrap_or_default();
     let statements = format!(
         "begin;
+         {note_repair};
          {close_gaps};
          update postrider.relay set existing_rows = existing_sent where slot = {slot};
          delete from postrider.existing where slot = {slot};
@@ -371,6 +387,9 @@ pub(crate) async fn capture_rows(
         copies.join(" union all ")
     );
     let rows = run_copy(admin, &copy).await?;
+    if let Some(statement) = &selection.note_repair {
+        update_copies(admin, COPY_ROWS, statement, &[]).await?;
+    }
     let place = "select postrider.place_copies($1, $2::bigint)";
     update_copies(admin, COPY_ROWS, place, &[target.slot(), &start.to_string()]).await?;
     Ok(rows)

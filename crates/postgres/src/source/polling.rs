@@ -9,6 +9,7 @@ pub(crate) mod dropped_schema;
 pub(crate) mod lease;
 pub(crate) mod reader;
 mod rounds;
+pub(crate) mod trigger_versions;
 
 use std::time::Duration;
 
@@ -21,6 +22,7 @@ use crate::error::Error;
 use lease::Lease;
 use reader::Reader;
 use rounds::{Acknowledged, Horizon};
+use trigger_versions::TriggerVersions;
 
 /// The captured events of one relay, from its acknowledged position on. Each event is a transaction of its own.
 ///
@@ -28,6 +30,9 @@ use rounds::{Acknowledged, Horizon};
 pub struct PollStream {
     pages: mpsc::Receiver<Vec<Frame>>,
     page: std::vec::IntoIter<Frame>,
+    /// The number of the last event that has begun to be passed on.
+    read: i64,
+    lease: Lease,
     acknowledged: watch::Sender<Acknowledged>,
     /// When the acknowledged position last advanced, or the session began.
     advanced: Instant,
@@ -38,24 +43,27 @@ pub struct PollStream {
 
 impl PollStream {
     /// Starts polling every `interval`. `tables` comes from [`crate::PollerFacts::followed_tables`]. If `end` is set,
-    /// only lower positions are read.
+    /// only lower positions are read. If `triggers` is set, nothing is read after one of them has changed.
     pub async fn start(
         mut lease: Lease,
         interval: Duration,
         tables: Vec<FollowedTable>,
         end: Option<Lsn>,
+        triggers: Option<TriggerVersions>,
     ) -> Result<Self, Error> {
-        let reader = Reader::new(lease.on_new_connection().await?, tables, end);
+        let reader = Reader::new(lease.on_new_connection().await?, tables, end, triggers);
         drop(lease.keeper.take());
         let acknowledged = watch::Sender::new(Acknowledged { below: lease.confirmed, is_final: false });
         let (set_horizon, horizon) = watch::channel(Horizon::new(lease.confirmed - 1));
         let (send_page, pages) = mpsc::channel(1);
         let mut tasks = JoinSet::new();
-        tasks.spawn(rounds::run(lease, interval, acknowledged.subscribe(), set_horizon));
+        tasks.spawn(rounds::run(lease.clone(), interval, acknowledged.subscribe(), set_horizon));
         tasks.spawn(reader.run(horizon.clone(), send_page));
         Ok(Self {
             pages,
             page: Vec::new().into_iter(),
+            read: 0,
+            lease,
             acknowledged,
             advanced: Instant::now(),
             horizon,
@@ -63,11 +71,11 @@ impl PollStream {
         })
     }
 
-    /// Waits for an error or, if `accepting` is true, for the next frame. Cancel safe.
-    pub async fn next(&mut self, accepting: bool) -> Result<Frame, Error> {
+    /// Waits for an error or, if `accepting` is true, for the next frame. Returns `None` once a trigger has changed. Cancel safe.
+    pub async fn next(&mut self, accepting: bool) -> Result<Option<Frame>, Error> {
         loop {
-            if accepting && let Some(frame) = self.page.next() {
-                return Ok(frame);
+            if accepting && let Some(frame) = self.try_next() {
+                return Ok(Some(frame));
             }
             tokio::select! {
                 biased;
@@ -76,14 +84,29 @@ impl PollStream {
                     Some(Err(error)) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
                     _ => Error::Outage("polling has stopped".into()),
                 }),
-                Some(page) = self.pages.recv(), if accepting => self.page = page.into_iter(),
+                page = self.pages.recv(), if accepting => match page {
+                    Some(page) => self.page = page.into_iter(),
+                    None if self.horizon.has_changed().is_ok() => return Ok(None),
+                    // The rounds have ended, and the other branch is about to say why.
+                    None => tokio::task::yield_now().await,
+                },
             }
         }
     }
 
     /// Returns a frame that is available without waiting.
     pub fn try_next(&mut self) -> Option<Frame> {
-        self.page.next()
+        let frame = self.page.next()?;
+        if let Frame::Begin { commit_lsn, .. } = &frame {
+            self.read = commit_lsn.0.cast_signed();
+        }
+        Some(frame)
+    }
+
+    /// Ends the session so that the next one can send the rows of a gap ahead of the events that this one has not passed on.
+    pub async fn give_way(mut self) -> Result<(), Error> {
+        self.tasks.shutdown().await;
+        self.lease.give_back(self.read).await
     }
 
     /// Acknowledges the events below the watermark. The next round deletes their rows.

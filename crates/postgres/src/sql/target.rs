@@ -33,6 +33,8 @@ pub struct RelayTarget {
     pub message_ids: Vec<Template>,
     /// Set if consumers need UUIDs as message ids.
     pub uuids: Option<Uuids>,
+    /// Whether logical messages are events too.
+    pub reads_messages: bool,
     /// How published rows are marked.
     pub marking: Option<Marking>,
     /// The columns that are written together with the mark.
@@ -140,6 +142,7 @@ impl RelayTarget {
             tables,
             columns: Vec::new(),
             uuids: None,
+            reads_messages: false,
             layout: None,
             filters: Vec::new(),
             payload: String::new(),

@@ -29,6 +29,7 @@ pub fn target(config: &Config) -> Result<RelayTarget, ConfigError> {
         .map_err(|e| ConfigError(e.to_string()))?;
     let (outbox, mapping) = (&config.outbox, mapping(config));
     target.marking = outbox.marking();
+    target.reads_messages = !outbox.message_prefix.is_empty();
     target.further_marks = outbox.further_marks();
     target.columns =
         mapping.required_columns().into_iter().chain(target.marked_columns()).map(str::to_owned).collect();

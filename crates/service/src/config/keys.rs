@@ -494,7 +494,7 @@ const QUARANTINE: &[Key] = &[
     key(
         "auto_retry",
         Bool,
-        Is("false"),
+        Is("true"),
         "Resend events that were quarantined because of their route, in order, once the route works.",
     ),
     key(
@@ -526,14 +526,15 @@ const RECOVER: &[Key] = &[
     key(
         "auto",
         Bool,
-        Is("false"),
-        "Whether `run` recreates a lost slot and repairs gaps from the outbox table by itself.",
+        Is("true"),
+        "Whether `run` recreates a lost slot and repairs gaps from the outbox table by itself. It never does so if `outbox.only` is \
+         set or `outbox.id` is empty.",
     ),
     key(
         "failover",
         Bool,
         Is("true"),
-        "Whether a slot recreated by `recover.auto` is a failover slot (PostgreSQL 17 and later), and whether `doctor` expects one. \
+        "Whether `doctor` expects a failover slot (PostgreSQL 17 and later), and `recover.auto` recreates one as such. \
          Turn it off if Patroni copies the slot.",
     ),
 ];

@@ -49,7 +49,7 @@ fn the_two_urls_alone_are_enough() {
         polling,
     } = loaded.config;
     assert_eq!((polling.interval, polling.lease), (Duration::from_millis(100), Duration::from_secs(10)));
-    assert!(!recover.auto);
+    assert!(recover.auto);
     assert!(routes.is_empty());
     assert_eq!(postgres.url.expect("set").expose(), "postgres://a:b@c/d");
     assert_eq!((&*postgres.slot, &*postgres.publication), ("postrider", "postrider"));

@@ -26,7 +26,7 @@ struct Event {
     id: String,
     xid: u64,
     has_row: bool,
-    /// It must arrive or be in a gap. This ends if a recovery has found its row deleted.
+    /// It must arrive or be in a gap, even after a recovery.
     is_owed: bool,
     /// It must arrive without a recovery.
     is_on_its_way: bool,
@@ -61,6 +61,8 @@ impl<'a> RolloutDriver<'a> {
         let queues = Queues::declare(amqp_url, format!("rollout-{:x}", seed::random())).await?;
         let program = configure(Program::new(binary), &Setup::default(), RelayName::First)
             .set("postgres.report_every_ms", "100")
+            // A lost slot must stay lost until the step `recover`. The other model covers automatic recovery.
+            .set("recover.auto", "false")
             .set("rabbitmq.url", amqp_url)
             .set("rabbitmq.exchange", &queues.exchange);
         let (admin, relay, events) = (clusters.connect(ADMIN).await?, None, Vec::new());
@@ -115,7 +117,8 @@ impl<'a> RolloutDriver<'a> {
             );
         }
         if matches!(step, Step::Recover(config) if config.has_tenant) {
-            let missing = self.events.iter().position(|event| event.is_owed && !event.has_arrived);
+            let missing =
+                self.events.iter().position(|event| event.is_owed && event.has_row && !event.has_arrived);
             ensure!(missing.is_none(), "the recovery has not sent the event {missing:?}");
         }
         self.check(after).await
@@ -180,13 +183,20 @@ impl<'a> RolloutDriver<'a> {
     async fn recover(&mut self, config: Config, before: State) -> Result<()> {
         self.stop_relay().await?;
         let status = self.status(config).await?;
-        for event in self.events.iter_mut().filter(|event| !event.has_row) {
-            event.is_owed &= !before.is_slot_lost && !is_in_gap(event, &status);
+        // A gap that includes the table's rows from before its addition does not tell those from events.
+        let mut gaps = status["gaps"].as_array().into_iter().flatten();
+        if gaps.any(|gap| gap["cause"] == "table_added" && gap["from"] == 0) {
+            self.events.iter_mut().for_each(|event| event.is_owed &= event.has_row);
         }
         let output = self.program(config, ADMIN).output(&["recover"]).await?;
         let is_refused = before.is_neglected() && !config.has_tenant && output.stderr.contains(NOT_READ);
-        ensure!(output.code == Some(0) || is_refused, "recover has failed: {output}");
+        let is_lost = self.has_deleted() && output.stderr.contains(super::MAY_BE_LOST);
+        ensure!(output.code == Some(0) || is_refused || is_lost, "recover has failed: {output}");
         self.start_relay(config).await
+    }
+
+    fn has_deleted(&self) -> bool {
+        self.events.iter().any(|event| !event.has_row)
     }
 
     async fn emit(&mut self, keeps_row: bool, state: State) -> Result<()> {
@@ -213,7 +223,7 @@ impl<'a> RolloutDriver<'a> {
             has_arrived: false,
         });
         if !keeps_row {
-            self.admin.batch_execute(&format!("delete from {TENANT}")).await?;
+            self.clusters.connect(ADMIN).await?.batch_execute(&format!("delete from {TENANT}")).await?;
             self.admin.batch_execute(&format!("vacuum {TENANT}")).await?;
             for event in &mut self.events {
                 event.has_row = false;
@@ -263,7 +273,11 @@ impl<'a> RolloutDriver<'a> {
                 "the gaps {gaps} begin before the event {number}"
             );
         }
-        ensure!(state.may_have_gap || gaps == &Value::Array(Vec::new()), "nothing justifies the gaps {gaps}");
+        // After a recovery, only deleted rows keep a gap open.
+        ensure!(
+            state.may_have_gap || self.has_deleted() || gaps == &Value::Array(Vec::new()),
+            "nothing justifies the gaps {gaps}"
+        );
         let warnings = &status["table_warnings"];
         ensure!(
             warnings.to_string().contains(NOT_READ) == state.is_neglected(),

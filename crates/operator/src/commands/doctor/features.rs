@@ -22,14 +22,6 @@ pub(super) async fn check_postgres(
     can_deliver: bool,
 ) -> Vec<Finding> {
     let mut findings = Vec::new();
-    let recovers = config.recover.auto && config.outbox.only.is_empty();
-    if config.recover.auto && !recovers {
-        let what = "recover.auto has no effect because outbox.only is set";
-        let why = "only postrider recover can repair a lost slot or a gap";
-        findings.push(
-            Finding::postgres(Code::Feature, Level::Warning, what, why).fix("set recover.auto = false"),
-        );
-    }
     // A relay that prunes creates the partitions when it starts. The cause of an error is reported by another check.
     if config.prune.older_than.is_none()
         && let Ok(Some(problem)) = check_partitions(admin, target).await
@@ -51,7 +43,7 @@ pub(super) async fn check_postgres(
         }
     }
     for (key, feature) in [
-        ("recover.auto", recovers.then_some(Feature::Recovery)),
+        ("recover.auto", config.recovers().then_some(Feature::Recovery)),
         ("prune.older_than", retention.as_ref().map(Feature::Pruning)),
         (marking.as_ref().map_or("", Marking::key), marking.as_ref().map(Feature::Marking)),
         ("canary.every_s", config.canary.every.map(|_| Feature::Canary)),

@@ -158,7 +158,7 @@ findings! {
     "`postrider init --existing publish`"
 35 Gap "gap" "warning" [FindingCode::Gap]
     "There is a [gap](recovery.md#gaps), the slot may skip events, or an outbox table has inheritance children. \
-     As an error: a relay would wait until it has checked the slot or recorded the gap."
+     As an error: events may be [lost in a gap](recovery.md#deleted-rows), or a relay would wait until it has checked the slot or recorded the gap."
     "`postrider recover`"
 36 SlotFilling "slot_filling" "warning" [FindingCode::SlotFilling]
     "The slot retains more than half of `max_slot_wal_keep_size`. With polling, an event has been pending for a minute."
@@ -214,7 +214,7 @@ findings! {
     "Raise `wal_level`, set up slot synchronization, and drop a former primary's own slot."
 57 Feature "feature" "error"
     "`recover.auto`, `prune.older_than`, `outbox.published_at`, `outbox.delete_published` or `canary.every_s` is set but \
-     cannot work. As a warning: `outbox.only` disables `recover.auto` or may leave out unsent rows, the settings \
+     cannot work. As a warning: `outbox.only` may leave out unsent rows, the settings \
      select no new row, rows were [left out or cannot be marked](marking.md#which-rows-are-marked), a mark \
      would be sent as an event, the schema has no receipts, deleted rows bypass the archive, or a trigger could not be tried."
     "Grant the printed privileges, or correct what the message names."

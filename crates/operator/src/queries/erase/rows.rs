@@ -84,7 +84,7 @@ impl SelectedRows {
 
     /// Adds the rows to the counts without changing them.
     pub async fn count(&mut self, admin: &Admin) -> Result<(), Error> {
-        self.run(admin, |Table { rows, facts, .. }| format!("select {facts} {rows}")).await
+        self.run(admin, |Table { rows, facts, .. }| format!("select {facts} {rows}")).await.map(drop)
     }
 
     /// Deletes the rows and adds them to the counts. If a privilege for any table is missing, nothing is deleted.
@@ -93,12 +93,17 @@ impl SelectedRows {
         for table in &self.tables {
             preflight::require_trusted_code(admin, &table.name, Access::Delete).await?;
         }
-        self.run(admin, |Table { rows, facts, .. }| format!("delete {rows} returning {facts}")).await
+        let delete = |Table { rows, facts, .. }: &Table| format!("delete {rows} returning {facts}");
+        for deleted in self.run(admin, delete).await? {
+            preflight::excuse_deletions(admin, &deleted).await?;
+        }
+        Ok(())
     }
 
-    /// Runs `statement` for each table, in one transaction.
-    async fn run(&mut self, admin: &Admin, statement: fn(&Table) -> String) -> Result<(), Error> {
-        let tables = &self.tables;
+    /// Runs `statement` for each table, in one transaction. Returns a JSON object for each table that has such rows, with their
+    /// number in each of its relations.
+    async fn run(&mut self, admin: &Admin, statement: fn(&Table) -> String) -> Result<Vec<String>, Error> {
+        let (tables, mut by_relation) = (&self.tables, Vec::new());
         let results = commit_separately(admin, || async move {
             let mut results = Vec::new();
             for table in tables {
@@ -114,8 +119,9 @@ impl SelectedRows {
             let names = texts(&row, "ids").into_iter().zip(texts(&row, "types")).rev();
             self.unread_names.extend(names.map(|(id, event_type)| EventName { id, event_type }));
             self.timer_ids.extend(texts(&row, "timer_ids").into_iter().flatten());
+            by_relation.extend(row.get::<_, Option<String>>("by_relation"));
         }
-        Ok(())
+        Ok(by_relation)
     }
 }
 
@@ -129,7 +135,7 @@ async fn facts(admin: &Admin, outbox: &Outbox, backlogs: &[Backlog]) -> Result<S
         .map(|role| format!("convert_to(left({}::text, 255), 'SQL_ASCII')", outbox.part_value(role)));
     let due = outbox.due_time().filter(|_| outbox.name == TableName::default_outbox());
     Ok(format!(
-        "{id} as id, {event_type} as event_type, {} as xid, {} as is_unread, {} is not null as is_timer",
+        "o.tableoid as relation, {id} as id, {event_type} as event_type, {} as xid, {} as is_unread, {} is not null as is_timer",
         full_xid("o.xmin"),
         is_unread.join(" or "),
         due.as_deref().unwrap_or("null")
@@ -144,7 +150,9 @@ fn summary(statement: &str) -> String {
            select count(*) as rows, count(*) filter (where is_unread) as unread, array_agg(id) filter (where is_timer) as timer_ids
            from selected) totals, (
            select array_agg(id) as ids, array_agg(event_type) as types
-           from (select * from selected where is_unread order by xid desc, id desc limit {NAMED_MAX}) latest) named"
+           from (select * from selected where is_unread order by xid desc, id desc limit {NAMED_MAX}) latest) named, (
+           select jsonb_object_agg(relation, rows)::text as by_relation
+           from (select relation, count(*) as rows from selected group by relation) each_relation) relations"
     )
 }
 

@@ -17,6 +17,8 @@ pub(crate) enum SlotGap {
     Recreated,
     /// A slot of another cluster or timeline, or a moved one, is recorded as it is. This is part of the statement that does so.
     Adopted { has_same_xids: bool },
+    /// The outbox was empty before the set-up began, but has rows that may be older than the source.
+    EarlyRows,
     /// Another client has moved the slot.
     Moved,
     /// A recovery is about to keep or replace a slot that has failed a check.
@@ -35,7 +37,7 @@ impl SlotGap {
     pub(crate) fn assignments(self) -> String {
         let has_same_xids = match self {
             Self::Recreated => "r.system_identifier = excluded.system_identifier",
-            Self::Adopted { has_same_xids: false } => "false",
+            Self::Adopted { has_same_xids: false } | Self::EarlyRows => "false",
             _ => "true",
         };
         let note = match self {

@@ -12,6 +12,7 @@ use crate::marking::row::key::{TableKey, has_receipts};
 use crate::marking::row::mark::Mark;
 use crate::outbox_table::{self, Outbox};
 use crate::preflight;
+use crate::preflight::coverage::deleted_rows::note_repair;
 use crate::preflight::coverage::full_xid;
 use crate::preflight::coverage::gap::Gap;
 use crate::preflight::inspect::Inspection;
@@ -42,6 +43,8 @@ pub(crate) struct Selection {
     /// With `outbox.published_at`, the condition for rows without a mark or a receipt, by table OID.
     unmarked: BTreeMap<u32, String>,
     records: Option<Records>,
+    /// See [`note_repair`].
+    pub(super) note_repair: Option<String>,
 }
 
 impl Selection {
@@ -121,6 +124,7 @@ pub(crate) async fn select_rows(
             outboxes.extend(found.map(|outbox| outbox.sent_as(configured)));
         }
     }
+    let note_repair = note_repair(&inspection, target, false);
     let is_recorded = inspection.record.is_some();
     let checkpoint_at = inspection.record.as_ref().and_then(|record| record.confirmed_at.clone());
     let checkpoint = inspection.record.and_then(|record| record.confirmed_xid?.parse().ok()).unwrap_or(0);
@@ -144,7 +148,17 @@ pub(crate) async fn select_rows(
         }
     }
     let records = Records::of(admin, target).await?;
-    Ok(Selection { outboxes, delivered, gaps, outside, checkpoint, checkpoint_at, unmarked, records })
+    Ok(Selection {
+        outboxes,
+        delivered,
+        gaps,
+        outside,
+        checkpoint,
+        checkpoint_at,
+        unmarked,
+        records,
+        note_repair,
+    })
 }
 
 /// The evidence that a lost slot delivered a row.

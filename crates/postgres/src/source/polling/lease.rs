@@ -53,6 +53,8 @@ pub struct Lease {
     pub(super) duration: Duration,
     /// The acknowledged position when the lease was taken.
     pub(super) confirmed: i64,
+    /// No earlier session has read beyond this number.
+    pub(super) seen: i64,
     /// Renews the lease until the rounds begin, because the checks before them can outlast it.
     pub(super) keeper: Option<Arc<JoinSet<()>>>,
 }
@@ -62,6 +64,7 @@ struct PollerRow {
     holder: Option<String>,
     holder_pid: Option<i32>,
     confirmed: i64,
+    seen: i64,
 }
 
 impl Lease {
@@ -73,7 +76,7 @@ impl Lease {
         duration: Duration,
     ) -> Result<Self, Error> {
         let arguments = format!("{}, '{holder}'", literal(target.slot()));
-        let lease = Self { admin: admin.clone(), arguments, duration, confirmed: 0, keeper: None };
+        let lease = Self { admin: admin.clone(), arguments, duration, confirmed: 0, seen: 0, keeper: None };
         let more = format!("'{} ms', {}", duration.as_millis(), admin.0.client.pooled);
         let row: PollerRow = lease.call("take the lease", "acquire_lease", &more).await?;
         if row.holder != Some(holder.to_string()) {
@@ -81,7 +84,7 @@ impl Lease {
         }
         let mut keeper = JoinSet::new();
         keeper.spawn(lease.clone().keep());
-        Ok(Self { confirmed: row.confirmed, keeper: Some(Arc::new(keeper)), ..lease })
+        Ok(Self { confirmed: row.confirmed, seen: row.seen, keeper: Some(Arc::new(keeper)), ..lease })
     }
 
     /// Takes the lease, reads one event and runs a round, in a transaction that the caller rolls back. If a relay has
@@ -89,7 +92,14 @@ impl Lease {
     pub async fn rehearse(admin: &Admin, target: &RelayTarget) -> Result<(), Error> {
         let as_holder = |holder: &str| {
             let arguments = format!("{}, {}", literal(target.slot()), literal(holder));
-            Self { admin: admin.clone(), arguments, duration: Duration::ZERO, confirmed: 0, keeper: None }
+            Self {
+                admin: admin.clone(),
+                arguments,
+                duration: Duration::ZERO,
+                confirmed: 0,
+                seen: 0,
+                keeper: None,
+            }
         };
         as_holder("doctor/0")
             .try_call::<IgnoredAny>("take the lease", "acquire_lease", "'1 min', true")
@@ -109,6 +119,18 @@ impl Lease {
         // A round that releases the lease always writes.
         let round = format!("'0', {confirmed}, {confirmed} - 1, '{{}}'");
         lease.try_call::<IgnoredAny>("poll for events", "poll", &round).await.map(drop)
+    }
+
+    /// Releases the lease, and records that no event beyond `read` was passed on. A recovery can then place its copies ahead
+    /// of those events.
+    pub(super) async fn give_back(&self, read: i64) -> Result<(), Error> {
+        let sql = format!(
+            "set transaction isolation level read committed read write;
+             update postrider.poller p set seen = greatest({read}, {}, p.confirmed - 1), holder = null
+             where (p.slot, p.holder) = ({}) and postrider.has_lease(p, p.holder)",
+            self.seen, self.arguments
+        );
+        self.admin.batch("release the lease", Operation::Poll, &sql).await
     }
 
     /// Extends the lease on another connection, and never takes it back from another relay. Errors are left to the

@@ -13,6 +13,7 @@ use crate::preflight::own_tables::blame_own_tables;
 use crate::source::backfill::frames;
 use crate::source::polling::lease::Lease;
 use crate::source::polling::rounds::Horizon;
+use crate::source::polling::trigger_versions::TriggerVersions;
 
 /// The limits of a page. At most two pages are in memory: one being consumed and one read ahead.
 const PAGE_ROWS: u32 = 1000;
@@ -29,6 +30,8 @@ pub(super) struct Reader {
     tables: Vec<FollowedTable>,
     /// The highest number to read.
     limit: i64,
+    /// If present, reading ends once a trigger has changed.
+    triggers: Option<TriggerVersions>,
     /// The columns of the last Relation message of each table.
     layouts: HashMap<u32, Layout>,
 }
@@ -60,12 +63,17 @@ impl Layout {
 }
 
 impl Reader {
-    pub(super) fn new(lease: Lease, tables: Vec<FollowedTable>, end: Option<Lsn>) -> Self {
+    pub(super) fn new(
+        lease: Lease,
+        tables: Vec<FollowedTable>,
+        end: Option<Lsn>,
+        triggers: Option<TriggerVersions>,
+    ) -> Self {
         let limit = end.map_or(i64::MAX, |Lsn(end)| end.cast_signed() - 1);
-        Self { lease, tables, limit, layouts: HashMap::new() }
+        Self { lease, tables, limit, triggers, layouts: HashMap::new() }
     }
 
-    /// Reads until an error occurs or the task is aborted.
+    /// Reads until an error occurs, a trigger has changed or the task is aborted. A changed trigger closes `pages`.
     pub(super) async fn run(
         mut self,
         mut horizon: watch::Receiver<Horizon>,
@@ -78,8 +86,10 @@ impl Reader {
                 break;
             };
             let Lease { admin, arguments, .. } = &self.lease;
+            let are_current = self.triggers.as_ref().map_or("true", |triggers| &triggers.are_current);
             let sql = format!(
-                "select * from postrider.read_captured({arguments}, {last}, {safe}, {PAGE_ROWS}, {PAGE_BYTES})"
+                "select *, {are_current} as are_current
+                 from postrider.read_captured({arguments}, {last}, {safe}, {PAGE_ROWS}, {PAGE_BYTES})"
             );
             let query =
                 admin.query_within("read the captured events", Operation::Poll, PAGE_TIMEOUT, &sql, &[]);
@@ -87,6 +97,9 @@ impl Reader {
                 Ok(rows) => rows,
                 Err(error) => return Err(blame_own_tables(admin, error).await),
             };
+            if rows.first().is_some_and(|row| !row.get::<_, bool>("are_current")) {
+                break;
+            }
             last = rows.last().map_or(safe, |row| row.get("seq"));
             let page = self.encode(&rows)?;
             let is_huge = rows.iter().any(|row| row.raw_size_bytes() > HUGE_ROW_BYTES);
@@ -97,7 +110,8 @@ impl Reader {
             }
             permit.send(page);
         }
-        // The rounds have ended, and their result says why.
+        // If the rounds have ended, their result says why.
+        drop(pages);
         std::future::pending().await
     }
 

@@ -27,12 +27,6 @@ defaults:
       spill_bytes: 1073741824
     log:
       format: json
-    # Resend events that were quarantined for lack of a queue or exchange once their route works.
-    quarantine:
-      auto_retry: true
-    # Recreate a lost slot and send the missed events from the outbox table.
-    recover:
-      auto: true
 
   # Keys of existing Secrets, each as {name: ..., key: ...}:
   # postgresUrl, postgresPassword, rabbitmqUrl, rabbitmqPassword and httpToken.

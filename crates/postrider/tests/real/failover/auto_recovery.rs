@@ -9,14 +9,14 @@ const RECOVERIES: &str = "postrider_recoveries_total";
 
 async fn single(test: &str, options: PostgresOptions) -> Result<Cluster> {
     let mut cluster = Cluster::single(test, options).await?;
-    cluster.env.set("recover.auto", "true");
+    cluster.env.use_defaults();
     Ok(cluster)
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn one_of_two_relays_recovers_from_a_promotion_without_a_slot() -> Result<()> {
     let mut cluster = Cluster::with_standby("no_slot", PostgresOptions::default()).await?;
-    cluster.env.set("recover.auto", "true");
+    cluster.env.use_defaults();
     let first = cluster.start_relay().await?;
     let mut second = cluster.program().run()?;
     second.wait_reason("standby", LIMIT).await?;

@@ -108,7 +108,7 @@ async fn a_switch_to_polling_asks_for_a_recovery_first() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn an_automatic_recovery_sends_the_skipped_events() -> Result<()> {
     let mut cluster = promote_during_a_transaction("snapshot_auto").await?;
-    cluster.env.set("recover.auto", "true");
+    cluster.env.use_defaults();
     // A relay that is killed while it waits does not leave the slot occupied.
     let mut killed = cluster.program().run()?;
     killed.wait_log("pg_prepared_xacts", LIMIT).await?;
@@ -144,7 +144,7 @@ async fn a_manual_recovery_waits_for_the_snapshot() -> Result<()> {
 async fn a_promoted_slot_that_cannot_be_checked_has_a_gap_until_it_decodes() -> Result<()> {
     let mut cluster = promote_during_a_transaction("snapshot_denied").await?;
     cluster.execute(DENY_PEEK).await?;
-    cluster.env.set("recover.auto", "true");
+    cluster.env.use_defaults();
     let relay = cluster.program().run()?;
     relay.wait_log("pg_prepared_xacts", LIMIT).await?;
     write_while_the_decoder_waits(&cluster).await?;
@@ -192,7 +192,7 @@ mod extended {
     async fn a_failover_slot_that_was_copied_by_hand_is_checked() -> Result<()> {
         let mut cluster = promote_with("snapshot_failover", PostgresOptions::version(18)?).await?;
         cluster.set(1, "synchronized_standby_slots", "node0")?;
-        cluster.env.set("recover.auto", "true");
+        cluster.env.use_defaults();
         let relay = cluster.program().run()?;
         relay.wait_log("pg_prepared_xacts", LIMIT).await?;
         write_while_the_decoder_waits(&cluster).await?;

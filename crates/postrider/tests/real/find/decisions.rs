@@ -63,7 +63,7 @@ async fn recover_stored(source: Source) -> Result<()> {
     env.execute("delete from postrider.outbox where aggregate_id = 'reused'").await?;
     emit(&env, "reused", "placed", &format!(", id => '{reused}'")).await?;
     env.execute("update postrider.outbox set event_version = 2").await?;
-    let (printed, _) = expect(&env.admin, "recover", 0).await?;
+    let printed = env.recover_after_deletions().await?;
     assert!(printed.contains("5 events, 1 of them"), "{printed}");
     assert_eq!(delivered_ids(&env).await?[0], reused);
     let mut relay = env.start_relay().await?;
@@ -162,7 +162,7 @@ async fn an_event_that_is_both_recovered_and_streamed_is_stored_once() -> Result
     env.execute(&format!("alter publication {name} add table postrider.outbox")).await?;
     emit(&env, "1", "placed", "").await?;
     emit(&env, "2", "reminder", TOMORROW).await?;
-    let (printed, _) = expect(&env.admin, "recover", 0).await?;
+    let printed = env.recover_after_deletions().await?;
     assert!(
         printed.contains("existing rows: 0 sent, 1 in quarantine") && printed.contains("1 scheduled"),
         "{printed}"
@@ -187,7 +187,7 @@ async fn a_polling_recovery_counts_an_event_that_keeps_its_captured_position() -
     env.execute("delete from postrider.outbox where aggregate_id = '2'").await?;
     lose_source(&env, Source::Polling).await?;
     emit(&env, "3", "placed", "").await?;
-    let (printed, _) = expect(&env.admin, "recover", 0).await?;
+    let printed = env.recover_after_deletions().await?;
     assert!(
         printed.contains("existing rows: 0 sent, 1 in quarantine") && printed.contains("1 scheduled"),
         "{printed}"

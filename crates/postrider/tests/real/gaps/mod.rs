@@ -1,5 +1,6 @@
 //! Maintenance never loses an event silently: whatever the stream may have missed is a recorded gap.
 
+mod automatic;
 mod departed;
 mod pruning;
 mod repair;
@@ -40,6 +41,13 @@ impl TestEnv {
         let mut causes: Vec<&str> = gaps.iter().filter_map(|gap| gap["cause"].as_str()).collect();
         causes.dedup();
         Ok(causes.join(" "))
+    }
+
+    /// Runs `recover`, which fails once the server's statistics show the rows that the test has deleted. Returns its output.
+    pub(crate) async fn recover_after_deletions(&self) -> Result<String> {
+        let output = self.admin.output(&["recover"]).await?;
+        ensure!(output.code == Some(0) || output.stderr.contains("events may be lost"), "{output}");
+        Ok(output.stdout)
     }
 
     async fn ids_in(&self, table: &str) -> Result<Vec<String>> {

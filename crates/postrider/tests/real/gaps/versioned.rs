@@ -175,9 +175,13 @@ async fn recover_drains_a_readable_slot_whose_rows_are_deleted() -> Result<()> {
         let after = env.write_event_into("o").await?;
         let ids = env.ids_in("o").await?;
         env.execute(&format!("delete from o where id in ('{before}', '{after}')")).await?;
-        expect(&env.admin, "recover", 0).await?;
+        env.recover_after_deletions().await?;
         env.wait_messages(&ids).await.context(damage)?;
-        assert_eq!(env.gap_causes().await?, "", "{damage}");
+        assert_eq!(
+            env.text("select (gap_from is null)::text from postrider.relay").await?,
+            "true",
+            "{damage}"
+        );
     }
     Ok(())
 }

@@ -13,7 +13,7 @@ async fn recovered_events_are_placed_between_pending_ones() -> Result<()> {
     env.execute(&event("a", 2, "null")).await?;
     expect(&env.admin, "init", 0).await?;
     env.execute(&event("a", 3, "null")).await?;
-    expect(&env.admin, "recover", 0).await?;
+    env.recover_after_deletions().await?;
     let mut relay = env.start_relay().await?;
     let ledger = env.sql.query("select id::text from shop.ledger order by aggregate_seq", &[]).await?;
     // The last row is newer than the checkpoint, so it may be an updated row of the gap, and a copy follows it.

@@ -81,7 +81,8 @@ async fn a_trigger_that_was_disabled_on_one_partition_is_a_gap() -> Result<()> {
     relay.expect_drain().await?;
     assert_eq!(env.gap_causes().await?, "");
     let trigger = env.text(TRIGGER).await?;
-    env.execute(&format!("delete from o; alter table leaf disable trigger {trigger}")).await?;
+    env.prune_until("o", &[]).await?;
+    env.execute(&format!("alter table leaf disable trigger {trigger}")).await?;
     env.write_event_into("o").await?;
     env.execute(&format!("alter table leaf enable always trigger {trigger}")).await?;
     env.expect_repairable_gap("trigger_changed", "o").await

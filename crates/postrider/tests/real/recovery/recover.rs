@@ -54,8 +54,12 @@ async fn recover_sends_events_missed_by_a_dropped_slot() -> Result<()> {
     let (found, _) = expect(&env.admin, "recover", 0).await?;
     ensure!(found.contains("nothing to recover"), "{found}");
 
-    let automatic = env.program.clone().set("outbox.id", "").set("recover.auto", "true").run()?;
-    automatic.wait_log("recover.auto gives recovered events new ids", LIMIT).await.map(drop)
+    // Without ids, no inbox could recognize the duplicates, so the relay leaves the recovery to an operator.
+    expect(&env.admin, "slot drop --yes", 0).await?;
+    let (_, error) =
+        expect(&env.program.clone().set("outbox.id", "").unset("recover.auto"), "run", 1).await?;
+    ensure!(error.contains("postrider recover"), "{error}");
+    Ok(())
 }
 
 #[tokio::test]

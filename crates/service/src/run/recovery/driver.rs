@@ -18,8 +18,10 @@ use super::{Database, drive};
 use crate::config::Config;
 use crate::metrics::Metrics;
 
-/// How long one automatic attempt waits for open transactions.
+/// How long one automatic attempt to create a slot waits for open transactions.
 const TRANSACTION_WAIT: Duration = Duration::from_secs(60);
+/// The same for the gap of a healthy slot. Delivery pauses meanwhile, although the gap may contain nothing.
+const GAP_WAIT: Duration = Duration::from_secs(2);
 
 /// The consequences of a database that has gone back in time, for warnings.
 pub(crate) const GONE_BACK_ADVICE: &str =
@@ -110,19 +112,7 @@ impl Driver {
 
     /// The drivers of `postrider run` for the WAL and for polling. The second is needed only with `recover.auto`.
     pub(crate) fn for_run(config: &Config, metrics: &Arc<Metrics>) -> (Self, Option<Self>) {
-        let auto = config.recover.auto && config.outbox.only.is_empty();
-        if config.recover.auto && !auto {
-            warn!(
-                "recover.auto is ignored because outbox.only is set: the filtered columns may change after the insert, \
-                 so only `postrider recover` can select the rows"
-            );
-        }
-        if auto && config.outbox.names.id.is_empty() {
-            warn!(
-                "recover.auto gives recovered events new ids because outbox.id is empty: an inbox cannot recognize \
-                 those that it has already handled"
-            );
-        }
+        let auto = config.recovers();
         let new = |source| Self {
             metrics: Some(Arc::clone(metrics)),
             ..Self::new(config, Policy::Run { source, auto })
@@ -138,6 +128,11 @@ impl Driver {
 
     pub(crate) fn policy(&self) -> Policy {
         self.policy
+    }
+
+    /// Whether this is a relay that recovers by itself.
+    pub(crate) fn recovers(&self) -> bool {
+        matches!(self.policy, Policy::Run { auto: true, .. })
     }
 
     pub(crate) fn on_session_start(&self, source: Source) {
@@ -275,7 +270,7 @@ impl Driver {
         if facts.holder.is_none() {
             evidence.blocked_relay = blocked_relay(admin, slot).await?;
         }
-        evidence.has_copies = matches!(self.policy, Policy::Run { auto: true, .. } | Policy::Recover)
+        evidence.has_copies = (self.recovers() || self.policy == Policy::Recover)
             && inspection.backfill().is_some()
             && source::has_started_backfill(admin, target).await?;
         let is_promoted = streams && facts.slot == Slot::Readable && inspection.awaits_adoption(target);
@@ -386,7 +381,7 @@ impl Database for Run<'_> {
                 setup::slot_drop(admin, slot).await?;
                 self.dropped_for.clone_from(&seen.problem);
             }
-            Step::Prepare(repair) => Box::pin(self.prepare(seen, repair)).await?,
+            Step::Prepare(repair) => return Box::pin(self.prepare(seen, repair)).await,
             Step::FinishBackfill => drop(source::finish_backfill(admin, target).await?),
             // The transaction that switches repeats the checks of the decision, because a relay may run until then.
             Step::RecordSource(Source::Wal) => {
@@ -438,7 +433,7 @@ impl Run<'_> {
                 warn!("another client has moved the slot: recorded a gap");
             }
             (None, Some(problem)) if self.driver.policy != Policy::Adopt => {
-                warn!("adopting the slot because recover.auto is set: {}", problem.what);
+                warn!("adopting the slot, and recording a gap: {}", problem.what);
             }
             (None, _) => {}
         }
@@ -462,9 +457,8 @@ impl Run<'_> {
         Ok(outcome)
     }
 
-    async fn prepare(&self, seen: &Seen, repair: SlotRepair) -> Result<(), Error> {
-        let (Driver { options, on_progress, metrics, .. }, admin, target) =
-            (self.driver, self.admin, self.target);
+    async fn prepare(&self, seen: &Seen, repair: SlotRepair) -> Result<Outcome, Error> {
+        let (Driver { on_progress, metrics, .. }, admin, target) = (self.driver, self.admin, self.target);
         let recovery = self.driver.recovery(seen, repair);
         let what = &self.dropped_for.as_ref().unwrap_or(&recovery.problem).what;
         if metrics.is_some() {
@@ -473,17 +467,35 @@ impl Run<'_> {
                 warn!("{APPROXIMATE_ORDER}");
             }
         }
-        setup::repair(admin, target, &recovery, *options, &mut |progress| on_progress(&progress)).await?;
-        if let Some(metrics) = metrics {
-            metrics.count_recovery();
-            let rows =
-                preflight::inspect(admin, target).await?.backfill().map_or(0, |backfill| backfill.rows);
-            warn!(
-                rows,
-                "recovering automatically because {what}: rows not known to be delivered are sent from the outbox; events \
-                 whose rows were deleted cannot be recovered"
-            );
+        let (mut options, may_be_partial) =
+            (self.driver.options, self.driver.recovers() && repair == SlotRepair::None);
+        if may_be_partial {
+            options.wait = GAP_WAIT;
         }
-        Ok(())
+        // Patroni does not copy a slot that has the failover flag.
+        let had_flag = seen.inspection.coverage.as_ref().and_then(|coverage| coverage.is_failover_slot);
+        options.failover &= !self.driver.recovers() || had_flag != Some(false);
+        let result = setup::repair(admin, target, &recovery, options, &mut |step| on_progress(&step)).await;
+        let is_partial = match result {
+            Err(Error::Stop(open)) if may_be_partial && open.reason == Reason::OpenTransactions => {
+                warn!(
+                    "{}; the committed rows are sent now, and the gap stays open until they have ended",
+                    open.what
+                );
+                setup::repair_in_part(admin, target, &recovery.backfill).await?;
+                true
+            }
+            result => result.map(|()| false)?,
+        };
+        let Some(metrics) = metrics else { return Ok(Outcome::Done) };
+        metrics.count_recovery();
+        let inspection = preflight::inspect(admin, target).await?;
+        let rows = inspection.backfill().map_or(0, |backfill| backfill.rows);
+        warn!(
+            rows,
+            "recovering automatically because {what}: rows not known to be delivered are sent from the outbox"
+        );
+        let end = inspection.recoverable_gaps().iter().filter_map(|gap| gap.to).max();
+        Ok(end.filter(|_| is_partial).map_or(Outcome::Done, Outcome::Partial))
     }
 }

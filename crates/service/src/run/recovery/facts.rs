@@ -24,6 +24,8 @@ pub(crate) struct Facts {
     pub(crate) gaps: Option<Gaps>,
     /// Whether a checkpoint from this cluster is stored. A new slot and a copied database have none.
     pub(crate) has_checkpoint: bool,
+    /// Every transaction below this id has ended.
+    pub(crate) ended_below: u64,
 }
 
 /// The slot that has the relay's name.
@@ -115,6 +117,7 @@ impl Facts {
             backfill: None,
             gaps: None,
             has_checkpoint: true,
+            ended_below: 0,
         }
     }
 
@@ -171,6 +174,7 @@ impl Facts {
             }),
             has_checkpoint: !evidence.is_restored
                 && matches!(DeliveredBefore::of(inspection, Duration::MAX), DeliveredBefore::Transaction(_)),
+            ended_below: inspection.checkpoint.as_ref().and_then(|now| now.xid.parse().ok()).unwrap_or(0),
         };
         (facts, failed.or(unsent).or_else(|| inspection.check_no_gap(target).err()))
     }

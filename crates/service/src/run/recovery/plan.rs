@@ -5,7 +5,7 @@
 //! a step is final. `run`, `recover`, `init --source` and `slot adopt`, `drop` and `advance` differ only in their
 //! policy.
 //!
-//! | The server reports | `run` | `run` with `recover.auto` | `recover` | `init --source` |
+//! | The server reports | `run` without `recover.auto` | `run` | `recover` | `init --source` |
 //! | --- | --- | --- | --- | --- |
 //! | Another consumer's slot | stop | stop | stop | stop |
 //! | A promotion | wait for proof, adopt | the same | copy, unless it is proven | stop, unless it is proven |
@@ -128,6 +128,8 @@ pub(crate) enum Outcome {
         rows: u64,
         probably_delivered: u64,
     },
+    /// An automatic recovery has copied only the committed rows, because transactions below this end of the gaps are open.
+    Partial(u64),
     /// An automatic step has met a problem that needs an operator.
     Failed,
 }
@@ -147,8 +149,8 @@ enum Automation {
     Off,
     /// A recovery has failed recently. The relay streams and sends copied rows, but neither begins nor finishes a recovery.
     Paused,
-    /// The present recovery is left to an operator, because it is excessive or includes the history of an added table. The
-    /// relay sends rows that are already copied, and closes their gaps.
+    /// The present recovery is left to an operator, because it is excessive or includes the history of an added table. Or
+    /// its rest waits for open transactions. The relay sends rows that are already copied, and closes their gaps.
     Declined,
     /// The relay may also begin a recovery.
     Allowed,
@@ -162,6 +164,8 @@ pub(crate) struct Known {
     failed_at: Option<Instant>,
     /// The problem and the gaps of a recovery that was left to an operator for its size.
     excessive: Option<(Option<Reason>, Option<Gaps>)>,
+    /// See [`Outcome::Partial`].
+    partial: Option<u64>,
     attempt: Attempt,
 }
 
@@ -185,6 +189,7 @@ impl Known {
     pub(super) fn note(&mut self, step: Step, outcome: Outcome, facts: &Facts) {
         match (step, outcome) {
             (_, Outcome::Failed) => self.failed_at = Some(facts.at),
+            (_, Outcome::Partial(end)) => self.partial = Some(end),
             (Step::Lock, _) => self.attempt.has_lock = true,
             (Step::Measure, _) if outcome.is_excessive() => {
                 self.excessive = Some((facts.problem, facts.gaps));
@@ -213,11 +218,18 @@ impl Known {
             Automation::Paused
         } else if facts.gaps.is_some_and(|gaps| gaps.has_added_table)
             || self.excessive == Some((facts.problem, facts.gaps))
+            || self.awaits_transactions(facts)
         {
             Automation::Declined
         } else {
             Automation::Allowed
         }
+    }
+
+    /// Whether the committed rows of the gaps were copied, and the transactions that may have further ones are still open.
+    fn awaits_transactions(&self, facts: &Facts) -> bool {
+        let end = facts.gaps.and_then(|gaps| gaps.end).filter(|_| facts.problem.is_none());
+        end.is_some_and(|end| self.partial == Some(end) && facts.ended_below < end)
     }
 
     /// An automatic recovery first measures whether it would be excessive.

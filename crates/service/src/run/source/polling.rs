@@ -13,7 +13,7 @@ use postrider_postgres::preflight::tables::{self, Listed, Unlisted};
 use postrider_postgres::source::watch::{Next, Wait, Watch};
 use postrider_postgres::{
     Admin, Error, FatalProblem, Inspection, Lease, LeaseHolder, PollStream, RelayTarget, Server, Source,
-    preflight, source,
+    TriggerVersions, preflight, source,
 };
 use postrider_relay::{CheckId, CheckOutcome, Frame, Lsn, Watermark};
 use tokio::sync::watch;
@@ -72,13 +72,18 @@ struct Active {
     stream: PollStream,
     /// The connection that has the lease.
     admin: Admin,
-    /// Completes when the session must end.
-    monitor: BoxFuture<'static, Error>,
+    /// Completes when the session must end. There is no error if a recovery is due.
+    monitor: BoxFuture<'static, Result<(), Error>>,
     inspection: watch::Receiver<Box<Inspection>>,
     requested_check: Option<CheckId>,
 }
 
 impl Settings {
+    /// The driver of `recover.auto`, if it has something to do.
+    fn due_repair(&self, inspection: &Inspection) -> Option<&Driver> {
+        self.repair.as_deref().filter(|repair| repair.is_due(&self.target, inspection))
+    }
+
     async fn connect(self, holder: LeaseHolder, is_first: bool) -> Result<Attempt, Error> {
         let slot = self.target.slot();
         let admin = match self.watch.begin_attempt(&self.server, slot).await? {
@@ -127,14 +132,23 @@ impl Settings {
             warn!("the database may have gone back: it was restored, copied or promoted; {GONE_BACK_ADVICE}");
         }
         source::check_captured_numbers(&admin, target).await?;
+        let triggers = match self.repair {
+            Some(_) => Some(TriggerVersions::read(&admin, target.slot()).await?),
+            None => None,
+        };
         let mut inspection = monitor::check(&self, &admin).await?;
+        if let Some(repair) = self.due_repair(&inspection) {
+            Box::pin(repair.run(&admin, target, None)).await?;
+            inspection = monitor::check(&self, &admin).await?;
+        }
         if tables::record_takeover(&admin, target, &self.listed, &inspection).await? {
             inspection = monitor::check(&self, &admin).await?;
         }
         let unlisted = Unlisted::of(&inspection, &self.listed);
         let (tables, routes) = (unlisted.polled_tables(&inspection, target), unlisted.routes().to_vec());
         let source_identity = preflight::source_identity(&admin, Source::Polling).await?;
-        let stream = PollStream::start(lease, self.polling.interval, tables.clone(), self.end).await?;
+        let stream =
+            PollStream::start(lease, self.polling.interval, tables.clone(), self.end, triggers).await?;
         info!(%holder, "this relay has the lease and polls {}", admin.endpoint());
 
         let server = admin.pinned_server();
@@ -156,17 +170,17 @@ impl Settings {
 }
 
 impl Active {
-    /// Cancel safe.
-    async fn next(&mut self, accepting: bool) -> Result<SourceEvent, Error> {
+    /// Returns `None` if there may be a gap to repair. Cancel safe.
+    async fn next(&mut self, accepting: bool) -> Result<Option<SourceEvent>, Error> {
         if let Some(id) = self.requested_check.take() {
             let latest = self.inspection.borrow_and_update();
             let inspection = latest.has_changed().then(|| latest.clone());
-            return Ok(SourceEvent::Checked(id, CheckOutcome::Sound, inspection));
+            return Ok(Some(SourceEvent::Checked(id, CheckOutcome::Sound, inspection)));
         }
         tokio::select! {
             biased;
-            error = &mut self.monitor => Err(error),
-            frame = self.stream.next(accepting) => frame.map(SourceEvent::Frame),
+            result = &mut self.monitor => result.map(|()| None),
+            frame = self.stream.next(accepting) => frame.map(|frame| frame.map(SourceEvent::Frame)),
         }
     }
 }
@@ -222,6 +236,17 @@ impl Polling {
         cause
     }
 
+    /// Ends the session. The next one begins with the recovery, if there is a gap.
+    fn give_way(&mut self) -> SourceEvent {
+        let now = Instant::now();
+        if let State::Active(active) = std::mem::replace(&mut self.state, State::Waiting(now)) {
+            let stream = active.stream;
+            self.state = State::Releasing(Box::pin(async { stream.give_way().await.ok().and(None) }), now);
+        }
+        self.settings.health_state.set_source(health::Source::Polling(None));
+        SourceEvent::Disconnected(NoSession::Recovering("pausing the delivery to look for a gap".to_owned()))
+    }
+
     fn on_attempt(&mut self, attempt: Attempt) -> SourceEvent {
         self.has_connected = true;
         match attempt {
@@ -248,7 +273,9 @@ impl EventSource for Polling {
                     self.state = State::Connecting(Box::pin(attempt));
                 }
                 State::Connecting(attempt) => break attempt.await.map(|attempt| self.on_attempt(attempt)),
-                State::Active(active) => break active.next(accepting).await,
+                State::Active(active) => {
+                    break active.next(accepting).await.map(|event| event.unwrap_or_else(|| self.give_way()));
+                }
                 State::Releasing(release, until) => {
                     // If this fails, the lease expires.
                     release.await;
@@ -306,7 +333,7 @@ impl EventSource for Polling {
 
     fn on_fenced(&mut self, error: Error) {
         if let State::Active(active) = &mut self.state {
-            active.monitor = Box::pin(std::future::ready(error));
+            active.monitor = Box::pin(std::future::ready(Err(error)));
         }
     }
 

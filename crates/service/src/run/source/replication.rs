@@ -12,6 +12,7 @@
 
 mod acknowledge;
 mod check;
+mod check_gate;
 mod check_state;
 mod connect;
 mod decoding_failure;

@@ -212,7 +212,7 @@ async fn the_documented_values_render_and_mistakes_are_explained() -> Result<()>
         "{rendered}"
     );
 
-    let rendered = render("databases[0].config.recover.auto=false").await?;
+    let rendered = render("defaults.config.recover.auto=true,databases[0].config.recover.auto=false").await?;
     assert!(rendered.contains("auto = false") && rendered.contains("auto = true"), "{rendered}");
 
     let ipv6 = render("defaults.config.http.listen=[::]:9465").await?;

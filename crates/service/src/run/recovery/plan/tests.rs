@@ -147,6 +147,15 @@ fn an_excessive_recovery_is_measured_once_and_leaves_the_gap_open() {
     assert_eq!((&*model.steps, model.facts), (&[Step::Lock, Step::Measure][..], facts));
 }
 
+#[test]
+fn a_partial_recovery_is_completed_once_its_transactions_have_ended() {
+    let (mut facts, mut known) = (Facts { gaps: Some(GAP), ..Facts::healthy(Source::Wal) }, Known::default());
+    known.note(Step::Prepare(SlotRepair::None), Outcome::Partial(7), &facts);
+    assert_eq!(wanted_step(&facts, &known, AUTO), Step::Stream);
+    facts.ended_below = 7;
+    assert_eq!(wanted_step(&facts, &known, AUTO), Step::Measure);
+}
+
 /// Seeded situations, each with a policy.
 fn situations() -> impl Iterator<Item = (Facts, Policy)> {
     let mut random = fastrand::Rng::with_seed(42);

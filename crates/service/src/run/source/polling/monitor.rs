@@ -13,14 +13,9 @@ use crate::run::source::{log_new_warnings, warnings};
 /// A single slow check does not end the session, because that would cause duplicates.
 const FAILURES_MAX: u32 = 3;
 
-/// Checks once, and applies `recover.auto`.
+/// Checks once.
 pub(super) async fn check(settings: &Settings, admin: &Admin) -> Result<Box<Inspection>, Error> {
-    let target = &settings.target;
-    let mut inspection = preflight::check_polling(admin, target, true).await?;
-    if let Some(repair) = settings.repair.as_ref().filter(|repair| repair.is_due(target, &inspection)) {
-        Box::pin(repair.run(admin, target, None)).await?;
-        inspection = preflight::check_polling(admin, target, true).await?;
-    }
+    let inspection = preflight::check_polling(admin, &settings.target, true).await?;
     let pending = inspection.poller().map(|poller| Pending {
         events: poller.pending_events,
         oldest_seconds: poller.oldest_pending_seconds,
@@ -29,27 +24,30 @@ pub(super) async fn check(settings: &Settings, admin: &Admin) -> Result<Box<Insp
     Ok(Box::new(inspection))
 }
 
-/// Stores each result in `latest`. Returns when a problem ends the session, or when `superseded` reports that another
-/// host was promoted.
+/// Stores each result in `latest`. Returns when a recovery is due. Fails when a problem ends the session, or when
+/// `superseded` reports that another host was promoted.
 pub(super) async fn run(
     settings: Settings,
     superseded: impl Future<Output = String>,
     latest: watch::Sender<Box<Inspection>>,
-) -> Error {
+) -> Result<(), Error> {
     tokio::select! {
-        why = superseded => Error::Outage(why.into()),
-        error = check_periodically(&settings, &latest) => error,
+        why = superseded => Err(Error::Outage(why.into())),
+        result = check_periodically(&settings, &latest) => result,
     }
 }
 
-async fn check_periodically(settings: &Settings, latest: &watch::Sender<Box<Inspection>>) -> Error {
+async fn check_periodically(
+    settings: &Settings,
+    latest: &watch::Sender<Box<Inspection>>,
+) -> Result<(), Error> {
     let (mut connection, mut failures, mut logged) = (None, 0, Vec::new());
     let unlisted = Unlisted::of(&latest.borrow(), &settings.listed);
     loop {
         if unlisted.is_outdated(&latest.borrow(), &settings.listed) {
-            return Error::Outage(
+            return Err(Error::Outage(
                 "init has changed the route of a table, which requires a new session".into(),
-            );
+            ));
         }
         log_new_warnings(&mut logged, warnings(&latest.borrow(), &settings.target));
         sleep(settings.check_every).await;
@@ -62,9 +60,10 @@ async fn check_periodically(settings: &Settings, latest: &watch::Sender<Box<Insp
             Ok(admin)
         };
         match result.await {
+            Ok(_) if settings.due_repair(&latest.borrow()).is_some() => return Ok(()),
             Ok(admin) => (connection, failures) = (Some(admin), 0),
             Err(Error::Outage(_)) if failures + 1 < FAILURES_MAX => failures += 1,
-            Err(error) => return error,
+            Err(error) => return Err(error),
         }
     }
 }

@@ -77,6 +77,7 @@ impl SlotSession {
                 inspection,
             }
         };
+        self.gate.on_check_started();
         self.checks.start(id, Box::pin(check));
     }
 
@@ -117,6 +118,7 @@ impl SlotSession {
         result: CheckResult,
     ) -> Result<Option<SourceEvent>, SessionEnd> {
         self.admin = result.admin;
+        self.gate.on_check_finished(result.inspection.as_ref().ok().map(|inspection| inspection.wal_lsn));
         if result.have_awaited_ended {
             memory.protocol.on_transactions_ended();
         }

@@ -13,6 +13,7 @@ use postrider_relay::Lsn;
 use tracing::info;
 
 use super::acknowledge::Acknowledger;
+use super::check_gate::CheckGate;
 use super::check_state::CheckState;
 use super::lag::StreamLag;
 use super::phase::{Phase, Reading};
@@ -263,6 +264,7 @@ async fn open_session(
         backfill,
         admin: Some(admin.clone()),
         checks: CheckState::default(),
+        gate: CheckGate::default(),
         last_frame_at: Instant::now(),
         superseded: Box::pin(admin.wait_until_superseded()),
         stall: StallDetector::default(),

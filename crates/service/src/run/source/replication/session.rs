@@ -18,6 +18,7 @@ use postrider_relay::{Frame, Lsn, Watermark};
 use tokio::time::timeout;
 
 use super::Settings;
+use super::check_gate::CheckGate;
 use super::check_state::CheckState;
 use super::lag::StreamLag;
 use super::memory::Memory;
@@ -50,6 +51,7 @@ pub(super) struct SlotSession {
     /// it back.
     pub(super) admin: Option<Admin>,
     pub(super) checks: CheckState,
+    pub(super) gate: CheckGate,
     /// When [`Self::next`] last returned a frame, or else when the walsender started.
     pub(super) last_frame_at: Instant,
     /// Completes when another server has been promoted.
@@ -79,10 +81,11 @@ impl SlotSession {
         accepting: bool,
     ) -> Result<SourceEvent, SessionEnd> {
         let backfilling = self.backfill.is_some();
-        if !accepting || backfilling {
+        if !accepting || backfilling || self.gate.is_closed() {
             self.stall.on_backpressure();
         }
         loop {
+            let may_read = accepting && !(self.is_reading() && self.gate.is_closed());
             let event = tokio::select! {
                 // A check may find a fatal problem, so it takes priority over new frames.
                 biased;
@@ -95,7 +98,7 @@ impl SlotSession {
                     event
                 }
                 why = &mut self.superseded => return Err(Error::Outage(why.into()).into()),
-                wakeup = self.phase.wait(accepting, backfilling) => self.on_wakeup(memory, wakeup?)?,
+                wakeup = self.phase.wait(may_read, backfilling) => self.on_wakeup(memory, wakeup?)?,
                 Some(frame) = OptionFuture::from(self.backfill.as_mut().map(BackfillReader::next)), if accepting => {
                     self.last_frame_at = Instant::now();
                     Some(SourceEvent::Frame(frame?))
@@ -142,6 +145,9 @@ impl SlotSession {
         self.stall.on_frame(frame);
         self.lag.on_frame(frame);
         memory.decoding_failure.on_frame(frame);
+        if self.settings.driver.recovers() && self.gate.on_frame(frame) {
+            self.repeat_last_check(memory);
+        }
     }
 
     pub(super) fn try_next(&mut self, memory: &mut Memory) -> Option<Frame> {
@@ -149,6 +155,9 @@ impl SlotSession {
             return rows.try_next();
         }
         let Phase::Reading(reading) = &mut self.phase else { return None };
+        if self.gate.is_closed() {
+            return None;
+        }
         reading.stream.try_next().inspect(|frame| self.on_frame(memory, frame))
     }
 
