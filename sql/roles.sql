@@ -5,6 +5,8 @@
 --                       alter role postrider_relay password '...';
 -- postrider_writer    for the applications:  grant postrider_writer to my_application;
 -- postrider_operator  for people who look, and ask the relay:  grant postrider_operator to me;
+--
+-- If another database of the server already uses these roles, this one gets its own, such as postrider_relay_of_orders.
 
 -- Every file has the same frame. It runs the statements atomically, gives way to the application when a table is busy,
 -- and rolls back if nothing has changed, so that no lock remains. See "Changing the schema" in docs/development.md.
@@ -166,6 +168,61 @@ if to_regproc('postrider.schedule') is not null then
 end if;
 
 -- The statements end here.
+    -- The choice of roles begins here.
+    -- Roles belong to the whole server. If another database uses a role that is named above, its privileges move to a role
+    -- of this database before anyone can see them. A role that had USAGE on the schema before this run keeps them.
+    declare
+        standard_roles constant text[] := '{postrider_relay, postrider_writer, postrider_operator}';
+        this_database constant oid := (select oid from pg_database where datname = current_database());
+        suffix constant text := regexp_replace(lower(current_database()), '[^a-z0-9]', '_', 'g');
+        standard text;
+        own text;
+        had_usage boolean;
+        privilege record;
+    begin foreach standard in array standard_roles loop
+        had_usage := exists (select from unnest(schema_before) line
+            where line ~ concat('^', 'postrider'::regnamespace::oid, '[{](.*,)*', standard, '=U'));
+        select name into own from (
+            select rolname::text, 1, true from pg_namespace, aclexplode(nspacl) join pg_roles r on r.oid = grantee
+            where nspname = 'postrider' and privilege_type = 'USAGE' and rolname ~ concat('^', standard, '_of_[a-z0-9_]+$')
+            union all values
+                (standard, 2, had_usage or current_setting('postrider.shared_roles', true) is not distinct from 'on'),
+                (concat(standard, '_of_', left(suffix, 41)), 3, false),
+                (concat(standard, '_of_', left(suffix, 30), '_', this_database), 4, true)) candidates (name, rank, may_share),
+            lateral (select exists (select from pg_shdepend where refclassid = 'pg_authid'::regclass
+                and refobjid = to_regrole(name) and dbid not in (0, this_database))) elsewhere (is_used)
+        where may_share or not is_used order by rank, is_used, name limit 1;
+        continue when own = standard;
+        if to_regrole(own) is null then
+            step := 'role ' || own;
+            execute format('create role %I %s', own, case
+                when standard <> 'postrider_relay' then 'nologin'
+                when to_regclass('postrider.poller') is not null then 'login'
+                when to_regrole('rds_replication') is not null and current_setting('is_superuser') = 'off'
+                    then 'login in role rds_replication'
+                else 'login replication' end);
+        end if;
+        for privilege in
+            select object, concat(privilege_type, ' (' || quote_ident(attname) || ')') as action,
+                bool_or(grantee = to_regrole(own)) as is_granted
+            from (
+                select 'schema postrider', null::name, nspacl from pg_namespace where nspname = 'postrider'
+                union all select 'function ' || oid::regprocedure, null, proacl from pg_proc
+                    where pronamespace = 'postrider'::regnamespace
+                union all select 'table ' || oid::regclass, null, relacl from pg_class where relnamespace = 'postrider'::regnamespace
+                union all select 'table ' || c.oid::regclass, attname, attacl from pg_class c join pg_attribute on attrelid = c.oid
+                    where relnamespace = 'postrider'::regnamespace and not attisdropped) acls (object, attname, acl), aclexplode(acl)
+            group by 1, 2 having bool_or(grantee = to_regrole(standard))
+        loop
+            if not privilege.is_granted then
+                execute format('grant %s on %s to %I', privilege.action, privilege.object, own);
+            end if;
+            if not had_usage then
+                execute format('revoke %s on %s from %I', privilege.action, privilege.object, standard);
+            end if;
+        end loop;
+    end loop; end;
+    -- The choice of roles ends here.
     execute list_own_objects into own_after;
     foreach own_object in array own_after loop
         if existing_owner <> current_user and own_object <> all (own_before) then

@@ -91,6 +91,57 @@ if exists (select from pg_class where relnamespace = to_regnamespace('postrider'
         (lpad(to_hex(floor(date_part('epoch', clock_timestamp()) * 1000)::bigint), 12, '0') || '7' || substr(gen_random_uuid()::text, 16))::uuid;
 end if;
 
+-- A message is built from the row as it was inserted. `postrider init` therefore gives each outbox table two triggers, which
+-- keep the inserting transaction from changing it. This function is the condition of the first. It is always false, so an
+-- insert queues no trigger.
+create or replace function postrider.note_event() returns boolean language plpgsql as $$
+begin
+    return pg_catalog.set_config('postrider.has_event', 'on', true) is null;
+end
+$$;
+comment on function postrider.note_event is 'Internal: records that the transaction has inserted an event, and returns false.';
+
+-- The second trigger fires for an update of a recent row version, in a transaction that has inserted an event. Its arguments
+-- are the columns that make up a message. They are only text, so the trigger does not keep a column from being altered.
+create or replace function postrider.refuse_changed_event() returns trigger
+language plpgsql set search_path = pg_catalog, pg_temp as $$
+declare
+    own_id constant bigint := pg_current_xact_id()::text::bigint;
+    comparisons text;
+    changed text;
+begin
+    -- A version that is visible although its writer is in progress belongs to this transaction, or to one of its savepoints.
+    begin
+        if pg_xact_status((own_id + ((old.xmin::text::bigint - own_id) & 4294967295))::text::xid8) is distinct from 'in progress' then
+            return new;
+        end if;
+    exception when invalid_parameter_value then
+        -- The ID of a frozen row can seem to be in the future.
+        return new;
+    end;
+    -- Binary images can be compared for every type. A BEFORE trigger does not see the new value of a generated column.
+    select string_agg(format('case when record_image_ne(row(($1).%1$I), row(($2).%1$I)) then %1$L end', attname), ', ')
+    into comparisons from pg_attribute
+    where attrelid = tg_relid and attnum > 0 and attname::text = any (tg_argv) and (attgenerated = '' or tg_when = 'AFTER');
+    if comparisons is not null then
+        execute format('select coalesce(%s)', comparisons) into changed using old, new;
+    end if;
+    if changed is not null then
+        raise check_violation using
+            message = format('cannot change the column %I of an event in the transaction that inserts it', changed),
+            detail = format('Postrider publishes a row of %s as it was inserted, so consumers would get the old value.', tg_relid::regclass),
+            hint = 'Insert the row when all its values are known. To replace an event, insert another one.',
+            schema = tg_table_schema, table = tg_table_name, column = changed;
+    end if;
+    return new;
+end
+$$;
+comment on function postrider.refuse_changed_event is
+    'Internal: the trigger that keeps a transaction from changing an event that it has inserted.';
+
+-- Every role that inserts an event or attaches a partition needs these.
+grant execute on function postrider.note_event, postrider.refuse_changed_event to public;
+
 -- A request whose argument has the member "applied" only announces a change that postrider.decide has already made, or
 -- carries an erasure.
 create table if not exists postrider.command (

@@ -67,7 +67,7 @@ const STEPS: [Step; 17] = [
 const POLLING_STEPS: [Step; 4] = [
     Step::BreakCapture("alter table postrider.outbox disable trigger user"),
     Step::BreakCapture("do $$ begin execute (select format('drop trigger %I on postrider.outbox', tgname)
-         from pg_trigger where tgrelid = 'postrider.outbox'::regclass); end $$"),
+         from pg_trigger where tgrelid = 'postrider.outbox'::regclass and tgdeferrable); end $$"),
     Step::BreakCapture("alter table postrider.outbox rename to old_{n};
          create table postrider.outbox (like postrider.old_{n} including defaults)"),
     Step::BreakCapture("alter table postrider.outbox rename to old_{n};

@@ -4,11 +4,11 @@ mod database;
 mod failover;
 pub(crate) mod rehearsal;
 mod server_facts;
+mod shared_roles;
 mod slot;
 
 use postrider_postgres::connect::sqlstate::{self, Operation};
 use postrider_postgres::connect::wire::WireError;
-use postrider_postgres::findings::check_message_ids;
 use postrider_postgres::findings::role::RoleFacts;
 use postrider_postgres::findings::takeover::{CONNECT, try_replication};
 use postrider_postgres::preflight::cloud;
@@ -23,8 +23,9 @@ use self::server_facts::{ServerFacts, server_facts};
 use self::slot::decoding_finding;
 use crate::queries;
 
-pub(crate) use database::{foreign_logins, untracked_sessions};
+pub(crate) use database::untracked_sessions;
 pub(crate) use rehearsal::{check_feature, rehearse_delivery, rehearse_feature};
+pub(crate) use shared_roles::shared_roles;
 
 /// Runs all checks and returns the findings, most serious first. `columns` are required in every outbox
 /// table. `wants_failover` says whether the slot is meant to have the failover flag.
@@ -88,7 +89,6 @@ pub async fn doctor(
     }
     findings.extend(schema_findings(admin, target).await?);
     findings.extend(facts.tables(target));
-    findings.extend(check_message_ids(admin, target).await?);
     findings.extend(facts.settings());
 
     findings.sort_by_key(|finding| std::cmp::Reverse(finding.severity));

@@ -16,6 +16,7 @@ mod primary_client;
 pub mod privileges;
 pub mod rehearsal;
 pub(crate) mod replication;
+pub mod roles;
 pub mod server;
 pub(crate) mod server_timeouts;
 pub(crate) mod session_settings;

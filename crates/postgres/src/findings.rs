@@ -1,5 +1,6 @@
 //! The problems and risks that `doctor` reports, and those of its checks that a relay also runs.
 
+mod ambiguities;
 mod message_ids;
 pub mod role;
 pub mod takeover;
@@ -7,6 +8,7 @@ mod values;
 
 use crate::error::{FatalProblem, Reason};
 
+pub use ambiguities::{ambiguities, new_ambiguities};
 pub use message_ids::check_message_ids;
 pub use takeover::check_takeover;
 pub use values::{check_filter_values, check_further_marks, check_status_values};
@@ -132,4 +134,8 @@ pub enum FindingCode {
     SlotOverLimit,
     /// Events of different outbox tables can get the same message id.
     MessageIdCollision,
+    /// A column may be a due time that is ignored, or holds due times in a zone that is not known.
+    AmbiguousDueTime,
+    /// The default of the event time writes local time to a column without a time zone.
+    LocalTime,
 }

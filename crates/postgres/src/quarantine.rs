@@ -22,7 +22,7 @@ mod unapplied;
 pub mod view;
 mod waiting;
 
-pub use waiting::due_times::check_due_times;
+pub use waiting::due_times::{ambiguous_due_times, check_due_times};
 
 use std::pin::pin;
 use std::sync::{Mutex, PoisonError};

@@ -3,6 +3,7 @@
 mod apply;
 mod catalog;
 mod component;
+pub mod guard;
 pub(crate) mod init;
 mod locks;
 mod object;

@@ -244,6 +244,11 @@ impl Mapping {
             all,
             only_flat: self.properties.flat_headers,
             accepts_traceparent: columns.all(|cell| matches!(cell.text(), Ok(None | Some("")))),
+            // 1 is the default of the column and of `emit`.
+            unset_columns: [
+                matches!(row.event_version.text(), Ok(None | Some("1"))).then_some(EVENT_VERSION),
+                matches!(row.causation_id.text(), Ok(None | Some(""))).then_some(CAUSATION_ID),
+            ],
             ..Headers::default()
         }
     }

@@ -61,5 +61,8 @@ async fn copy(sql: &Sql, template: &str, name: &str) -> Result<()> {
         sql.query_one("show server_version_num", &[]).await.context("read the version")?.get(0);
     let strategy = if version.starts_with("14") { "" } else { "strategy file_copy" };
     let create = format!("create database \"{name}\" template {template} {strategy}");
-    sql.batch_execute(&create).await.with_context(|| format!("create database {name}"))
+    sql.batch_execute(&create).await.with_context(|| format!("create database {name}"))?;
+    // Tests can then name the standard roles, however many databases the server has.
+    let share = format!("alter database \"{name}\" set postrider.shared_roles = on");
+    sql.batch_execute(&share).await.context("share the roles")
 }

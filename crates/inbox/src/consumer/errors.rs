@@ -89,7 +89,9 @@ pub(super) fn describe(error: &AnyError) -> String {
         text = text.replace(&format!("\nDETAIL: {detail}"), "");
     }
     if matches!(error.downcast_ref(), Some(Error::NotInstalled(_))) {
-        text.push_str("; run `postrider init --inbox`, and grant postrider_consumer to the consumer's role");
+        text.push_str(
+            "; run `postrider init --inbox`, and grant the role that it names to the consumer's role",
+        );
     }
     text
 }

@@ -43,7 +43,9 @@ fn advice(sqlstate: &str) -> &'static str {
     match sqlstate {
         // Undefined function; invalid schema name.
         "42883" | "3F000" => "; run `postrider init`",
-        "42501" => "; grant postrider_writer to the application's role",
+        "42501" => {
+            "; grant postrider_writer to the application's role, or postrider_writer_of_DATABASE if it exists"
+        }
         _ => "",
     }
 }

@@ -4,10 +4,12 @@ mod left_out;
 mod own_poller;
 mod summary;
 mod table_changes;
+mod tables;
 
 use std::process::ExitCode;
 
 use anyhow::bail;
+use postrider_postgres::connect::roles::{CONSUMER, RoleNames};
 use postrider_postgres::preflight::Intent;
 use postrider_postgres::{
     Admin, Backfill, Planned, RelayTarget, Skipped, Source, marking, preflight, setup, source,
@@ -58,6 +60,7 @@ pub async fn init(config: &Config, init: &Init) -> anyhow::Result<ExitCode> {
     let target = build::target(config)?;
     let admin = Admin::connect(&server).await?;
     super::check_configuration(&admin, &target, Intent::SetUp).await?;
+    Box::pin(tables::refuse_ambiguous(&admin, &target)).await?;
     let plan = Box::pin(plan(config, init, &admin, &target)).await?;
     if init.dry_run {
         dry_run(&admin, &target, init, &plan).await?;
@@ -175,7 +178,7 @@ async fn install(
         setup::init_roles(admin, target, &mut |progress| summary.add(progress)).await?;
         summary.print_roles();
     }
-    Ok(())
+    Box::pin(tables::install_guards(admin, target, &mut summary)).await
 }
 
 /// Records what `--existing` has decided about the rows that the relay does not read.
@@ -210,7 +213,8 @@ async fn init_inbox(config: &Config, init: &Init) -> anyhow::Result<ExitCode> {
         setup::init_inbox(&admin, &mut |progress| summary.add(progress)).await?;
         summary.print_inbox();
         warn_about_privileges(&admin).await?;
-        print("next: grant postrider_consumer to the role that your consumer logs in as\n")?;
+        let names = RoleNames::read(&admin).await?;
+        print(&format!("next: grant {} to the role that your consumer logs in as\n", names.of(CONSUMER)))?;
     }
     Ok(ExitCode::SUCCESS)
 }
@@ -362,6 +366,7 @@ async fn dry_run(admin: &Admin, target: &RelayTarget, init: &Init, plan: &Plan) 
         Source::Wal => setup::init_plan(admin, target, init.creation.options()).await?,
         Source::Polling => setup::polling_plan(admin, target).await?,
     })?;
+    print_plan(&setup::guard::plan(admin, target).await?)?;
     if init.roles {
         print_plan(&setup::roles_plan_for(admin, target, source).await?)?;
     }

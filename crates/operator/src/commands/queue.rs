@@ -34,7 +34,10 @@ pub async fn queue(config: &Config, Queue::Declare(args): &Queue) -> anyhow::Res
         if let Some(why) = why_nothing_matches(pattern, exchange, actual_type) {
             let assumed =
                 if found.is_none() { ". The type was taken from rabbitmq.exchange_type" } else { "" };
-            return Err(ConfigError(format!("bind the pattern {pattern:?}: {why}{assumed}")).into());
+            let literal = "If a routing key really has this text, bind it in RabbitMQ's management interface";
+            return Err(
+                ConfigError(format!("bind the pattern {pattern:?}: {why}. {literal}{assumed}")).into()
+            );
         }
     }
     let mut declarations = match Box::pin(declare_topology(&settings, &topology, args.dry_run)).await {
@@ -85,20 +88,19 @@ pub async fn queue(config: &Config, Queue::Declare(args): &Queue) -> anyhow::Res
 }
 
 /// Explains a wildcard that an exchange of the type `kind` takes literally, so that the queue would stay empty.
-fn why_nothing_matches(pattern: &str, exchange: &str, kind: &str) -> Option<String> {
-    let why = match kind {
-        "topic" if has_literal_wildcard(pattern) => {
+pub(super) fn why_nothing_matches(pattern: &str, exchange: &str, kind: &str) -> Option<String> {
+    match kind {
+        "topic" if has_literal_wildcard(pattern) => Some(
             "* and # are wildcards only as whole words between dots. Write 'order.*' for one further word or 'order.#' \
              for any number, and repeat --bind for several patterns"
-                .to_owned()
-        }
-        "direct" if pattern.contains(['*', '#']) => format!(
+                .to_owned(),
+        ),
+        "direct" if pattern.contains(['*', '#']) => Some(format!(
             "the exchange {exchange:?} has the type direct, which has no wildcards. Repeat --bind for each routing key, \
              or use a topic exchange"
-        ),
-        _ => return None,
-    };
-    Some(format!("{why}. If a routing key really has this text, bind it in RabbitMQ's management interface"))
+        )),
+        _ => None,
+    }
 }
 
 /// Says how an exchange of the type `kind` treats the pattern, if it does not select events by it.

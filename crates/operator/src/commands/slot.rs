@@ -360,6 +360,7 @@ async fn forget(admin: &Admin, name: &str, yes: bool) -> anyhow::Result<ExitCode
             "forget the slot {name}: it is not recorded, or it still exists (run postrider slot drop first)"
         );
     }
+    Box::pin(setup::guard::remove(admin, name)).await?;
     let deleted = deleted.map_or_else(String::new, |events| format!("; deleted {events}"));
     print(&format!("slot {name}: forgotten{deleted}\n"))?;
     Ok(ExitCode::SUCCESS)

@@ -6,6 +6,7 @@ mod scope;
 mod timers;
 
 use postrider_postgres::connect::client::Parameter;
+use postrider_postgres::connect::roles::{OPERATOR, correct_advice};
 use postrider_postgres::connect::sqlstate::Operation;
 use postrider_postgres::quarantine::spellings::{aggregate_hashes, id_spellings};
 use postrider_postgres::quarantine::view::SCAN_TIMEOUT;
@@ -73,7 +74,7 @@ pub(crate) async fn stored_elsewhere(
         filter.stored_condition(),
         text_array(&scope.others)
     );
-    let rows = query(admin, &statement, &[]).await.map_err(|error| with_operator_grants(admin, error))?;
+    let rows = with_operator_grants(admin, query(admin, &statement, &[]).await).await?;
     let relay = |row: &Row| StoredElsewhere {
         relay: row.get("slot"),
         rows: row.get::<_, i64>("rows").cast_unsigned(),
@@ -120,7 +121,7 @@ async fn select_stored(
         text_array(&scope.others)
     );
     let result = commit_separately(admin, || query(admin, &statement, &[])).await;
-    let row = &result.map_err(|error| with_operator_grants(admin, error))?[0];
+    let row = &with_operator_grants(admin, result).await?[0];
     let [rows, undelivered] = ["rows", "undelivered"].map(|column| row.get::<_, i64>(column).cast_unsigned());
     let [undelivered_types, mut unknown_relays] =
         ["types", "slots"].map(|column| row.get::<_, Option<Vec<String>>>(column).unwrap_or_default());
@@ -142,13 +143,14 @@ async fn unsettled_rows(admin: &Admin) -> Result<String, Error> {
     Ok(terms.join(" or "))
 }
 
-fn with_operator_grants(admin: &Admin, error: Error) -> Error {
-    error.if_denied(|problem| {
+async fn with_operator_grants<T>(admin: &Admin, result: Result<T, Error>) -> Result<T, Error> {
+    let Err(error) = result else { return result };
+    let error = error.if_denied(|problem| {
         let role = quoted(&admin.server().user);
         problem.why = format!("role {role} may not erase quarantined events or timers");
-        problem.cure =
-            vec!["postrider init --roles".to_owned(), format!("grant postrider_operator to {role}")];
-    })
+        problem.cure = vec!["postrider init --roles".to_owned(), format!("grant {OPERATOR} to {role}")];
+    });
+    Err(Box::pin(correct_advice(admin, error, OPERATOR)).await)
 }
 
 /// The decision that makes the relays drop the matching events that they have not stored.

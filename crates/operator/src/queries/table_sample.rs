@@ -39,7 +39,7 @@ pub(crate) struct TableColumn {
 }
 
 impl TableColumn {
-    /// Whether the column has a usual name of a due time, about which the relay warns unless `outbox.due` is set.
+    /// Whether the column has a usual name of a due time, which `init` refuses unless `outbox.due` is set.
     pub(crate) fn looks_like_due_time(&self) -> bool {
         looks_like_due_time(&self.name)
     }

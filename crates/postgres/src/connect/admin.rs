@@ -15,6 +15,7 @@ use crate::connect::driver::{Answer, Driver};
 use crate::connect::encoding::Encoding;
 use crate::connect::foreign_code::{ForeignError, SEARCH_PATH_FIX};
 use crate::connect::idle::IdleTimer;
+use crate::connect::roles;
 use crate::connect::server::Server;
 use crate::connect::server_timeouts::ServerTimeouts;
 use crate::connect::socket::Endpoint;
@@ -267,7 +268,12 @@ impl Admin {
             let foreign = error.as_db_error().and_then(ForeignError::of);
             let Some((name, foreign)) = foreign.and_then(|error| Some((error.unqualified_name()?, error)))
             else {
-                return sqlstate::sql(what, operation, error, &self.0.server);
+                let error = sqlstate::sql(what, operation, error, &self.0.server);
+                return match operation {
+                    Operation::Operate => roles::correct_advice(self, error, roles::OPERATOR).await,
+                    Operation::CallInbox => roles::correct_advice(self, error, roles::CONSUMER).await,
+                    _ => error,
+                };
             };
             let lookup = async {
                 let (admin, names) = (self.second_connection().await.ok()?, [foreign.function, name]);

@@ -22,7 +22,7 @@ join pg_type t on t.oid = a.atttypid
 left join pg_attrdef d on d.adrelid = c.oid and d.adnum = a.attnum
 where n.nspname = $1 and c.relname = $2 and a.attname = $3 and t.typcategory = 'N'";
 
-/// Returns a warning for each `message.id` template that can give rows of different tables the same id. An inbox
+/// Returns an error for each `message.id` template that can give rows of different tables the same id. An inbox
 /// would treat their events as duplicates.
 pub async fn check_message_ids(admin: &Admin, target: &RelayTarget) -> Result<Vec<Finding>, Error> {
     if target.tables().len() < 2 {
@@ -60,10 +60,10 @@ fn collision_finding(tables: &str, route: usize, template: &Template) -> Finding
     let scope = if route == 0 { String::new() } else { format!(" in [[route]] number {route}") };
     let what =
         format!("the tables {tables} number their rows independently, so their message ids collide{scope}");
-    let why =
-        "an inbox drops or parks the second event with an id; a shared sequence or a uuid column avoids this";
+    let why = "an inbox takes the second event with an id for a duplicate; put the table into message.id, let the \
+        tables share a sequence, or name a uuid column in outbox.id";
     // A table prefix would break consumers that need a UUID.
     let fix = (!template.to_string().contains("|uuid"))
         .then(|| format!("set message.id = \"{{schema}}.{{table}}/{template}\"{scope}"));
-    Finding::warning(FindingCode::MessageIdCollision, what, why).fixes(fix)
+    Finding::error(FindingCode::MessageIdCollision, what, why).fixes(fix)
 }

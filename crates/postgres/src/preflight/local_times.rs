@@ -45,7 +45,7 @@ pub async fn check_event_times(admin: &Admin, target: &RelayTarget) -> Result<Ve
     check_time_column(admin, target.tables(), &target.mapping.occurred_at.column).await
 }
 
-/// Returns a warning for each table in which the default of `column` writes a local time.
+/// Returns a problem for each table in which the default of `column` writes a local time.
 pub async fn check_time_column(
     admin: &Admin,
     tables: &[TableName],
@@ -75,7 +75,8 @@ pub async fn check_time_column(
         } else {
             let default = named.map_or_else(String::new, |_| format!(", {alter} set default now()"));
             (
-                "locks and rewrites the table; if your application writes UTC itself, name that zone in it",
+                "locks and rewrites the table; if your application writes UTC itself, name that zone in it; the default \
+                 (now() at time zone 'UTC') needs no rewrite, but corrects only new rows",
                 format!(
                     "{alter} type timestamptz using {} at time zone {}{default}",
                     quoted(column),

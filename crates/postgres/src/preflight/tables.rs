@@ -58,6 +58,13 @@ pub struct Additions {
     pub new: Vec<TableName>,
 }
 
+/// The listed tables that an existing relay does not read yet.
+pub(crate) async fn unread(admin: &Admin, target: &RelayTarget) -> Result<Vec<TableName>, Error> {
+    let read = Record::read(admin, target.slot()).await?.map(|record| record.read).unwrap_or_default();
+    let is_unread = |table: &&TableName| !read.is_empty() && !read.contains(&table.to_string());
+    Ok(target.tables().iter().filter(is_unread).cloned().collect())
+}
+
 /// Records the routes before `init` changes the source, so that a running relay knows them before it meets an event.
 pub async fn prepare(admin: &Admin, target: &RelayTarget, listed: &Listed) -> Result<Additions, Error> {
     let Some(record) = Record::read(admin, target.slot()).await? else { return Ok(Additions::default()) };

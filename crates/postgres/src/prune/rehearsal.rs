@@ -23,12 +23,14 @@ use crate::sql::quote::quoted;
 use crate::sql::target::RelayTarget;
 
 /// Defines for the temporary table $3 the enabled row triggers of the table or partition $1 that have the event bit $2.
+/// Postrider's guard is left out, because it ignores the columns that marking writes.
 const TRIGGERS: &str = "
 select replace(pg_get_triggerdef(t.oid), format(' ON %s ', t.tgrelid::regclass), format(' ON %s ', $3::text)) as definition
 from pg_trigger t
 where t.tgrelid = $1::oid and (not t.tgisinternal or t.tgparentid <> 0) and t.tgenabled in ('O', 'A')
     and t.tgtype & 1 = 1 and t.tgtype & $2::integer <> 0
-    and not exists (select from pg_constraint k where k.oid = t.tgconstraint and k.contype <> 't')";
+    and not exists (select from pg_constraint k where k.oid = t.tgconstraint and k.contype <> 't')
+    and not exists (select from pg_proc p where p.oid = t.tgfoid and p.proname = 'refuse_changed_event')";
 
 /// Lists the foreign keys that forbid deleting a referenced row of the table or partition $1, if their own table has data.
 const REFERRERS: &str = "

@@ -217,6 +217,7 @@ async fn explain_refused_role(
     let (why, cure) = if !admin.exists(CHECK_ROLES, Operation::Create, may_create, &[]).await? {
         (format!("role {user} may not create a role; that requires CREATEROLE"), vec![statement.to_owned()])
     } else if let Some(without_replication) = statement.strip_suffix(" replication") {
+        let role = statement.split(' ').nth(2).unwrap_or_default();
         let who = match admin.version() {
             ..16 => "up to PostgreSQL 15, only a superuser may",
             _ => "only a superuser or a role that has it may",
@@ -224,9 +225,9 @@ async fn explain_refused_role(
         let why = format!(
             "role {user} may not give a role the REPLICATION attribute: {who}; have such a role run the second \
              statement below (on Cloud SQL a member of cloudsqlsuperuser; on Amazon RDS use grant rds_replication to \
-             postrider_relay instead); {POLLING_HINT}"
+             {role} instead); {POLLING_HINT}"
         );
-        let steps = [without_replication, "alter role postrider_relay replication", INIT_ROLES];
+        let steps = [without_replication, &format!("alter role {role} replication"), INIT_ROLES];
         (why, steps.map(str::to_owned).into())
     } else {
         (format!("role {user} has CREATEROLE, but the server does not let it create this role"), Vec::new())

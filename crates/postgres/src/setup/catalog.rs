@@ -4,9 +4,10 @@ use std::collections::HashSet;
 
 use serde::Deserialize;
 
-use super::object::{Definition, Fact, Object, Privilege};
+use super::object::{Definition, Fact, Kind, Object, Privilege};
 use super::script;
 use crate::connect::admin::Admin;
+use crate::connect::roles::RoleNames;
 use crate::connect::sqlstate::Operation;
 use crate::error::Error;
 use crate::sql::quote::comma_list;
@@ -16,6 +17,7 @@ pub(super) struct Catalog {
     installed: Vec<Installed>,
     /// The tests of the steps that have something to do.
     due: HashSet<&'static str>,
+    roles: RoleNames,
 }
 
 /// The schema itself, a relation, or one variant of a function.
@@ -47,15 +49,28 @@ impl Catalog {
         let installed = installed.collect::<Result<_, _>>().map_err(|error| Error::outage(what, error))?;
 
         let tests: Vec<_> = SQL_FILES.iter().flat_map(|(_, script)| script::step_tests(script)).collect();
-        let evaluate = format!("select unnest(array[{}]) as is_due", comma_list(&tests));
+        let roles = RoleNames::read(admin).await?;
+        let evaluate = roles.apply(&format!("select unnest(array[{}]) as is_due", comma_list(&tests)));
         let results = admin.query(what, Operation::Create, &evaluate, &[]).await?;
         let due = tests.into_iter().zip(results).filter(|(_, row)| row.get("is_due")).map(|(test, _)| test);
-        Ok(Self { installed, due: due.collect() })
+        Ok(Self { installed, due: due.collect(), roles })
     }
 
-    /// The objects of a script, each with the result of its steps' tests.
+    /// The objects of a script, each with the result of its steps' tests and with this database's roles.
     pub(super) fn objects_of(&self, script: &str) -> Vec<Object> {
-        script::objects(script, &self.due)
+        let mut objects = script::objects(script, &self.due);
+        for object in &mut objects {
+            object.rename_roles(&self.roles);
+            if let Kind::Grant(role) = &object.kind
+                && object.name == "postrider"
+                && !self.roles.is_sharing_allowed
+                && !self.has_usage(role)
+            {
+                let check = require_unused(role);
+                object.append(&check);
+            }
+        }
+        objects
     }
 
     /// Whether nothing needs to be done for `object`.
@@ -81,6 +96,19 @@ impl Catalog {
     fn named(&self, name: &str) -> impl Iterator<Item = &Installed> {
         self.installed.iter().filter(move |installed| installed.name == name)
     }
+}
+
+/// A statement that fails if another database has taken `role` since it was chosen. Two services may be set up at the same
+/// time, and the script of `init --dry-run` may be run much later.
+fn require_unused(role: &str) -> String {
+    format!(
+        "do $$ begin
+    if exists (select from pg_shdepend join pg_database d on d.oid = dbid
+        where refclassid = 'pg_authid'::regclass and refobjid = '{role}'::regrole and datname <> current_database()) then
+        raise exception 'another database has just taken the role {role}; run postrider init again with the same options';
+    end if;
+end $$"
+    )
 }
 
 impl Installed {

@@ -4,6 +4,8 @@ use std::collections::BTreeSet;
 
 use serde::Deserialize;
 
+use crate::connect::roles::RoleNames;
+
 /// The grantee that stands for every role.
 pub(super) const PUBLIC: &str = "public";
 
@@ -37,6 +39,28 @@ impl Object {
         self.append(&other.sql);
         self.facts.extend(other.facts);
         self.is_due |= other.is_due;
+    }
+
+    /// Replaces the standard roles with those of the database. The body of a function is the same in every database.
+    pub(super) fn rename_roles(&mut self, names: &RoleNames) {
+        match &mut self.kind {
+            Kind::Role(statement) => {
+                *statement = names.apply(statement);
+                self.name = names.apply(&self.name);
+                self.sql = names.apply(&self.sql);
+                return;
+            }
+            Kind::Grant(role) => *role = names.apply(role),
+            _ => {}
+        }
+        for fact in &mut self.facts {
+            if let Fact::Granted { privilege, .. } = fact {
+                privilege.role = names.apply(&privilege.role);
+            }
+        }
+        let rename =
+            |line: &str| if line.starts_with("grant ") { names.apply(line) } else { line.to_owned() };
+        self.sql = self.sql.split_inclusive('\n').map(rename).collect();
     }
 
     /// Whether this is a function that returns the version of the files, or the comment on one.

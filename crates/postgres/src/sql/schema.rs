@@ -156,12 +156,30 @@ mod tests {
         assert!(SCHEMA_SQL.contains(&format!("set default\n        {default};")), "{default}");
     }
 
+    const END_OF_CHOICE: &str = "    -- The choice of roles ends here.\n";
+
+    #[test]
+    fn all_files_that_grant_to_roles_choose_them_in_the_same_way() {
+        let choice = |script| {
+            let (before, rest) = unframe(script)?.2.split_once(END_OF_CHOICE)?.0.split_once(":= '{")?;
+            Some((before, rest.split_once('}')?.1))
+        };
+        assert!(choice(ROLES_SQL).is_some());
+        for &(name, script) in SQL_FILES {
+            assert_eq!(
+                choice(script),
+                choice(ROLES_SQL).filter(|_| script.contains(" to postrider_")),
+                "{name}"
+            );
+        }
+    }
+
     #[test]
     fn all_files_have_the_same_frame() {
         let frame = |script| {
             let (head, _, end) = unframe(script)?;
             let (before, rest) = head.split_once("\ndo $file$")?.1.split_once(OWNED_LIKE)?;
-            Some((before, rest.split_once('}')?.1, end))
+            Some((before, rest.split_once('}')?.1, end.rsplit(END_OF_CHOICE).next()?))
         };
         assert!(frame(SCHEMA_SQL).is_some());
         for (name, script) in SQL_FILES {

@@ -25,6 +25,8 @@ pub struct RelayTarget {
     pub payload: String,
     /// The column or JSON path with the due time, as in `outbox.due`. It may be empty.
     pub due: String,
+    /// Whether `outbox.due` says that no column is a due time, whatever its name.
+    pub has_no_due_time: bool,
     /// The column and the text of each row filter.
     pub filters: Vec<(String, String)>,
     /// The setting that says that a framework owns the tables, such as `outbox.preset = cap`.
@@ -149,6 +151,7 @@ impl RelayTarget {
             mapping: Columns::default(),
             id_column: String::new(),
             due: String::new(),
+            has_no_due_time: false,
             marking: None,
             further_marks: Vec::new(),
             mapped_columns: Vec::new(),

@@ -66,6 +66,7 @@ impl TestEnv {
     pub(crate) async fn empty_on(server: &Postgres, name: &str) -> Result<TestEnv> {
         let admin = Sql::connect(&socket_url(server, "postgres", "postgres")).await?;
         admin.batch_execute(&format!("create database {name}")).await?;
+        admin.batch_execute(&format!("alter database {name} set postrider.shared_roles = on")).await?;
         let owner_url = socket_url(server, "postgres", name);
         Ok(TestEnv {
             server_url: server.url(RELAY, RELAY_PASSWORD, name),

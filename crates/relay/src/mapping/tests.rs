@@ -216,6 +216,33 @@ fn a_traceparent_header_counts_if_the_column_has_no_value() {
 }
 
 #[test]
+fn a_version_or_a_cause_in_the_headers_counts_unless_it_is_copied_or_has_a_column() {
+    use HeaderValue::{Int, Text};
+    let both = r#""event_version": 2, "causation_id": "h""#;
+    let copy = format!(r#"{both}, "postrider_position": "0/1/0", "aggregate_seq": 7"#);
+    for (headers, columns, expected) in [
+        (both, "", vec![Text("h"), Int(2)]),
+        (both, r#", "event_version": 1, "causation_id": null"#, vec![Text("h"), Int(2)]),
+        (both, r#", "event_version": 3, "causation_id": "c""#, vec![Int(3), Text("c")]),
+        (&*copy, r#", "event_version": 1"#, vec![Int(1)]),
+        (r#""event_version": "v2""#, "", vec![Text("v2")]),
+        (r#""event_version": 3000000000"#, "", vec![Text("3000000000")]),
+        (r#""event_version": null, "causation_id": {}"#, r#", "event_version": 1"#, vec![Int(1)]),
+    ] {
+        let event = r#""id": 1, "aggregate_type": "a", "aggregate_id": 1, "event_type": "b", "payload": 1"#;
+        let content = format!(r#"{{{event}, "headers": {{{headers}}}{columns}}}"#);
+        let mapped =
+            Mapping::new(Settings::default()).map_message(content.as_bytes(), POSITION).result.unwrap();
+        let found = mapped
+            .message
+            .headers()
+            .filter(|(name, _)| [EVENT_VERSION, CAUSATION_ID, AGGREGATE_SEQ].contains(name));
+        assert_eq!(found.map(|(_, value)| value).collect::<Vec<_>>(), expected, "{content}");
+        assert_eq!(StoredMessage::from(&mapped.message).complete(POSITION, 1).unwrap(), mapped.message);
+    }
+}
+
+#[test]
 fn an_invalid_traceparent_header_is_dropped() {
     let others = ["null", "1", "true", "{}", r#""""#, r#""trace""#, r#""\ud800""#].map(str::to_owned);
     let almost = [

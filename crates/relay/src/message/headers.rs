@@ -1,7 +1,8 @@
 //! Reserved header names, and the conversion of a row's JSON headers to AMQP headers.
 //!
 //! A row cannot set a reserved header. Otherwise it could forge `postrider_position`, which matches a
-//! returned message to its event. The exception is `traceparent`, which OpenTelemetry's propagators write there.
+//! returned message to its event. The exceptions are `traceparent`, which OpenTelemetry's propagators write there,
+//! and `event_version` and `causation_id`. Each counts only if the row has not set its column.
 
 use std::collections::BTreeMap;
 
@@ -21,6 +22,8 @@ pub(crate) struct Headers {
     pub(crate) only_flat: bool,
     /// The row has no trace context in a column, so it may have one among its headers.
     pub(crate) accepts_traceparent: bool,
+    /// The reserved names, other than `traceparent`, whose columns the row has not set.
+    pub(crate) unset_columns: [Option<&'static str>; 2],
     /// The row's header `traceparent`, if it was accepted.
     pub(crate) traceparent: Option<String>,
     /// Row headers that AMQP cannot represent, with their JSON text.
@@ -35,6 +38,7 @@ pub(crate) const CAUSATION_ID: &str = "causation_id";
 pub(crate) const OCCURRED_AT: &str = "occurred_at";
 pub(crate) const TRACEPARENT: &str = "traceparent";
 pub(crate) const PAYLOAD_NULL: &str = "payload_null";
+const POSITION: &str = "postrider_position";
 pub(crate) const REPLAY: &str = "postrider_replay";
 
 /// Whether `name` is reserved for Postrider, so that rows and columns cannot set it.
@@ -100,6 +104,10 @@ impl Headers {
         })
         .map_err(|_| (Reason::BadHeader, "the row's headers are not a JSON object".to_owned()))?;
         check_header_size(bytes)?;
+        // Headers that were copied from a received message describe that event, and not this one.
+        if object.contains_key(POSITION) {
+            self.unset_columns = [None; 2];
+        }
         for (name, raw) in object {
             if let Err(why) = self.add_member(&name, raw) {
                 on_invalid(self, name, raw, why)?;
@@ -123,12 +131,27 @@ impl Headers {
             // An empty column has already added an empty header.
             self.all.set(name, HeaderValue::Text(&traceparent));
             self.traceparent = Some(traceparent);
+        } else if let Some(value) = self.in_place_of_column(name, raw) {
+            self.all.set(name, value.borrowed());
         } else if is_own_header(name) {
             self.dropped.push(name.into());
         } else if let Some(value) = scalar(raw).map_err(|what| format!("the header {name:?} {what}"))? {
             self.all.push(name, value.borrowed());
         }
         Ok(())
+    }
+
+    /// The value of a reserved header that takes the place of its column. An integer version has the column's type.
+    fn in_place_of_column(&self, name: &str, raw: &str) -> Option<HeaderValue> {
+        if !self.unset_columns.iter().flatten().any(|column| *column == name) {
+            return None;
+        }
+        match scalar(raw).ok()?? {
+            HeaderValue::Long(version) if name == EVENT_VERSION => {
+                Some(i32::try_from(version).map_or_else(|_| HeaderValue::Text(raw.into()), HeaderValue::Int))
+            }
+            value => Some(value),
+        }
     }
 }
 

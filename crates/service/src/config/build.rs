@@ -37,7 +37,8 @@ pub fn target(config: &Config) -> Result<RelayTarget, ConfigError> {
     target.mapping = outbox.columns();
     target.id_column.clone_from(&outbox.names.id);
     target.payload.clone_from(&outbox.names.payload);
-    target.due.clone_from(&outbox.due);
+    outbox.due_column().unwrap_or_default().clone_into(&mut target.due);
+    target.has_no_due_time = target.due != outbox.due;
     target.filters = outbox.filters().map(|(column, text)| (column.to_owned(), text.to_owned())).collect();
     target.layout.clone_from(&outbox.layout);
     let routes = std::iter::once(config).chain(config.routes.iter().map(|route| &route.config));

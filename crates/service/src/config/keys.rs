@@ -139,7 +139,7 @@ const OUTBOX_OPTIONS: &[Key] = &[
         COLUMN,
         Is(""),
         "Column with the time or delay at which the message is due. The event is not sent earlier. By default, \
-         `postrider.outbox` uses `due_at`.",
+         `postrider.outbox` uses `due_at`. `none` says that a column of your own table only looks like a due time.",
     ),
     key(
         "published_at",

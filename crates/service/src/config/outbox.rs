@@ -65,7 +65,7 @@ impl Outbox {
     pub(crate) fn extras(&self) -> Vec<Extra> {
         let required =
             |column: &str| Extra { column: column.into(), required: true, place: ExtraPlace::Template };
-        let due = Some(&*self.due).filter(|column| !column.is_empty());
+        let due = self.due_column();
         self.extra.iter().cloned().chain(self.filtered().chain(due).map(required)).collect()
     }
 
@@ -75,9 +75,14 @@ impl Outbox {
         self.filters().enumerate().map(|(at, (_, text))| (first + at, text.into())).collect()
     }
 
+    /// Returns the column that `due` names, if any.
+    pub(crate) fn due_column(&self) -> Option<&str> {
+        Some(&*self.due).filter(|column| !matches!(*column, "" | "none"))
+    }
+
     /// Returns the index of the `due` column in [`Outbox::extras`].
     pub(crate) fn due(&self) -> Option<usize> {
-        (!self.due.is_empty()).then(|| self.extra.len() + self.only.len())
+        self.due_column().map(|_| self.extra.len() + self.only.len())
     }
 
     /// Returns what the relay does to a row after delivery.

@@ -72,7 +72,7 @@ impl<'a> RolloutDriver<'a> {
         driver.program(Config::default(), ADMIN).expect(&["init", "--roles", "--source", &source]).await?;
         driver.start_relay(Config::default()).await?;
         let mut migration = format!(
-            "create table {TENANT} (like postrider.outbox including all);
+            "create table {TENANT} (like postrider.outbox including all); alter table {TENANT} drop due_at;
              grant select on {TENANT} to {RELAY}, {OPERATOR};"
         );
         if rollout.source == Source::Wal {

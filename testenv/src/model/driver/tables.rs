@@ -40,7 +40,11 @@ impl Driver<'_> {
     async fn migrate(&self, action: DatabaseAction) -> Result<&'static str> {
         if action == DatabaseAction::AddTable {
             let (table, first) = (NAMES[0], self.outbox.table);
-            self.admin.batch_execute(&format!("create table {table} (like {first} including all)")).await?;
+            // `init` refuses a table whose `due_at` would be ignored.
+            let create = format!(
+                "create table {table} (like {first} including all); alter table {table} drop if exists due_at"
+            );
+            self.admin.batch_execute(&create).await?;
             for relay in self.setup.relays().iter().filter(|_| self.setup.source == Source::Wal) {
                 self.admin.batch_execute(&format!("alter publication {relay} add table {table}")).await?;
             }

@@ -32,6 +32,8 @@ const SHARED: &[&str] = &[
 const WAL_ONLY: &[&str] = &[
     // These tests choose their sources themselves.
     "faults hosts::",
+    "real messages::guard::an_init_that_does_not_own",
+    "real messages::guard::no_message_differs",
     "real recovery::own_poller::preparation::a_prepared_relay_can_still_start_over",
     "real recovery::own_poller::preparation::a_relay_that_has_run",
     "faults postgres::idle_slot::",

@@ -10,7 +10,8 @@ use super::finding::{Finding, summary};
 /// Prefixes of the statements that change Postrider's own tables.
 const OWN_TABLES: [&str; 2] = ["alter table postrider.", "create table postrider."];
 /// Prefixes of the fixes that are SQL statements, as opposed to shell commands and settings.
-const STATEMENTS: [&str; 7] = ["alter ", "create ", "do ", "drop ", "rollback ", "select ", "update "];
+const STATEMENTS: [&str; 8] =
+    ["alter ", "create ", "do ", "drop ", "revoke ", "rollback ", "select ", "update "];
 
 /// What one step of a fix affects.
 #[derive(Clone, Copy, PartialEq, Eq)]

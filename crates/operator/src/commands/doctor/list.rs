@@ -222,7 +222,7 @@ findings! {
     "A mapped column has a type that the relay cannot use for it. As an error: every event would be \
      quarantined, or a filter or a status has a value that its column cannot hold."
     "Name another column or value, or give a numeric time its unit."
-59 MessageIdCollision "message_id_collision" "warning" [FindingCode::MessageIdCollision]
+59 MessageIdCollision "message_id_collision" "error" [FindingCode::MessageIdCollision]
     "Several outbox tables have independent numeric ids, so different events get the same `message_id`."
     "`message.id = \"{schema}.{table}/{id}\"`, a shared sequence, or a `uuid` column"
 60 BrokerUnreachable "broker_unreachable" "error"
@@ -313,9 +313,9 @@ findings! {
 112 UntrustedFunction "untrusted_code" "warning"
     "Using an outbox table would run another role's code, or another role may create functions in the schema `postrider`."
     "See [Code of other roles](security.md#code-of-other-roles)."
-113 ForeignLogins "foreign_logins" "warning"
-    "A member of `postrider_writer` or `postrider_consumer` that has privileges only in other databases may connect to this one."
-    "See [Several services on one server](procedures.md#several-services-on-one-server)."
+113 ForeignLogins "foreign_logins" "error"
+    "One of Postrider's roles has privileges in this database and in another, and a login can use it in both."
+    "The printed steps give this database [a role of its own](procedures.md#several-services-on-one-server)."
 114 OtherRelay "relay_mismatch" "error"
     "`postgres.slot` names the relay of another outbox. It is a warning if that setting, `postgres.publication` or \
      `outbox.table` differs from the database's record in another way."
@@ -334,13 +334,20 @@ findings! {
 120 StepFailed "step_failed" "error"
     "A server refused a step of the relay for a reason that has no finding of its own. The step and the server's message are printed."
     "Remove the obstacle that the message names. A fix is printed only if the cause is certain."
-130 EarlyEvents "early_events" "warning"
-    "A due time would be [ignored or misread](scheduling.md#warnings-about-early-events), so events can be sent early."
+130 EarlyEvents "early_events" "warning" [FindingCode::AmbiguousDueTime]
+    "A due time would be [ignored or misread](scheduling.md#warnings-about-early-events), so events can be sent early. It is an \
+     error if `init` would refuse the table."
     "Change the column's type, or set `outbox.due`."
-131 LocalTime "local_event_time" "warning"
+131 LocalTime "local_event_time" "error" [FindingCode::LocalTime]
     "The column in `outbox.occurred_at` has [no time zone](existing-tables.md#times-without-a-zone), and its default writes local time. \
-     Or a mark writes UTC to such a column, while the application uses local time."
+     As a warning: a mark writes UTC to such a column, while the application uses local time."
     "The printed `alter table`"
+132 NoGuard "guard_missing" "warning"
+    "An outbox table lacks its [guard](writing-events.md#with-an-orm), so a transaction can change an event after inserting it."
+    "`postrider init`, as the table's owner. If the guard is disabled, `alter table … enable trigger`."
+133 DeadBinding "binding_never_matches" "error"
+    "A binding has `*` or `#` where its exchange takes them literally, so its queue gets no events through it."
+    "Bind a pattern such as `order.*`, and remove the old binding."
 135 OutdatedMessages "outdated_messages" "warning"
     "Pending events were stored with [another route or message format](scheduling.md#changing-the-configuration)."
     "Run `postrider scheduled remap --all`."

@@ -52,7 +52,7 @@ pub(super) async fn check(config: &Config, destinations: &mut Destinations) -> V
     }
     findings.extend(column_type_findings(&admin, &target, config).await);
     findings.extend(row_selection_findings(&admin, &target, config).await);
-    findings.extend(time_findings(&admin, &target, config).await);
+    findings.extend(message_findings(&admin, &target, config).await);
     findings.extend(access_findings(&admin, &target).await);
     for finding in &mut findings {
         config.recover.adapt_fix(&mut finding.cure);
@@ -114,16 +114,16 @@ async fn column_type_findings(admin: &Admin, target: &RelayTarget, config: &Conf
     findings
 }
 
-/// Checks the due times, the event times and the scheduled events.
-async fn time_findings(admin: &Admin, target: &RelayTarget, config: &Config) -> Vec<Finding> {
+/// Checks whether messages say what the application has meant, and are sent when it has meant them to be.
+async fn message_findings(admin: &Admin, target: &RelayTarget, config: &Config) -> Vec<Finding> {
     let mut findings = Vec::new();
     // The cause of an error is reported by `source_findings`.
-    let early = quarantine::check_due_times(admin, target, &config.outbox.due, true).await;
+    let early = quarantine::check_due_times(admin, target, true).await;
     findings.extend(warnings(Code::EarlyEvents, early.unwrap_or_default()));
-    findings.extend(warnings(
-        Code::LocalTime,
-        preflight::check_event_times(admin, target).await.unwrap_or_default(),
-    ));
+    findings.extend(
+        postgres::findings::ambiguities(admin, target).await.unwrap_or_default().into_iter().map(finding),
+    );
+    findings.extend(warnings(Code::NoGuard, setup::guard::problems(admin, target).await.unwrap_or_default()));
     findings.extend(outdated_messages(admin, config).await.unwrap_or_default());
     findings
 }
@@ -143,7 +143,14 @@ async fn access_findings(admin: &Admin, target: &RelayTarget) -> Vec<Finding> {
         Ok(problem) => findings.extend(warnings(Code::UntrackedSessions, Vec::from_iter(problem))),
         Err(error) => findings.push(from_error(error)),
     }
-    findings.extend(foreign_logins(admin).await.unwrap_or_else(|error| Some(from_error(error))));
+    match diagnosis::shared_roles(admin).await {
+        Ok(problems) => {
+            findings.extend(problems.into_iter().map(|FatalProblem { what, why, cure, .. }| {
+                error_finding(Code::ForeignLogins, what, why).fixes(cure)
+            }))
+        }
+        Err(error) => findings.push(from_error(error)),
+    }
     match admin.certificates().await {
         Ok(chains) => findings.extend(certificates::check(Side::Postgres, &chains.server, &chains.client)),
         Err(error) => findings.push(from_error(error)),
@@ -182,15 +189,6 @@ async fn outdated_messages(admin: &Admin, config: &Config) -> anyhow::Result<Opt
     let why = "the relay builds a message when it reads the event, and sends it unchanged when it is due";
     let finding = Finding::postgres(Code::OutdatedMessages, Level::Warning, what, why);
     Ok((outdated > 0).then(|| finding.fix("postrider scheduled remap --all")))
-}
-
-/// Reports the logins of other services. There is no fix to print, because only the administrator knows who must connect.
-async fn foreign_logins(admin: &Admin) -> Result<Option<Finding>, Error> {
-    let logins = diagnosis::foreign_logins(admin).await?.join(", ");
-    let what = format!("logins of other databases may connect to this one ({logins})");
-    let why = "all databases share Postrider's roles, so these logins can read and change this outbox or inbox; \
-               grant CONNECT on the database to its own logins, and revoke it from PUBLIC and from those roles";
-    Ok((!logins.is_empty()).then(|| Finding::postgres(Code::ForeignLogins, Level::Warning, what, why)))
 }
 
 /// Runs the relay's own statements and rolls them back.

@@ -1,5 +1,6 @@
 //! Uses the management API to check that queues are bound to the exchange and do not drop messages.
 
+mod bindings;
 mod delays;
 mod loss;
 mod members;
@@ -36,10 +37,14 @@ struct Overview {
 struct Binding {
     destination: String,
     destination_type: String,
+    #[serde(default)]
+    routing_key: String,
 }
 
 #[derive(Deserialize)]
 struct Exchange {
+    #[serde(default, rename = "type")]
+    kind: String,
     #[serde(default)]
     arguments: Map<String, Value>,
     policy: Option<String>,
@@ -76,6 +81,8 @@ struct Destinations {
     /// The exchanges on the way, including the first.
     exchanges: Vec<String>,
     queues: BTreeSet<String>,
+    /// The bindings on the way, each with its source.
+    bindings: Vec<(String, Binding)>,
 }
 
 /// Checks every queue reachable from `exchange`, following exchange-to-exchange bindings.
@@ -98,6 +105,7 @@ pub(super) async fn check(
         findings.push(unbound(vhost, exchange, unrouted));
     }
     let reached = reached.unwrap_or_default();
+    findings.extend(bindings::check(api, vhost, &reached.bindings).await?);
     findings.extend(partitions::check(api, vhost, &reached.exchanges, version.unwrap_or_default()).await?);
     let (mut checked, deadline) = (Vec::new(), Instant::now() + STATISTICS_TIMEOUT);
     for name in reached.queues {
@@ -222,20 +230,22 @@ async fn destinations(api: &Management, vhost: &str, exchange: &str) -> anyhow::
 }
 
 async fn follow_bindings(api: &Management, vhost: &str, exchange: &str) -> anyhow::Result<Destinations> {
-    let (mut exchanges, mut at, mut queues) = (vec![exchange.to_owned()], 0, BTreeSet::new());
-    while at < exchanges.len() {
-        let path = ["exchanges", vhost, &exchanges[at], "bindings", "source"];
-        let bindings: Vec<Binding> = api.get(&path).await?.unwrap_or_default();
-        for Binding { destination, destination_type } in bindings {
-            if destination_type == "queue" {
-                queues.insert(destination);
-            } else if !exchanges.contains(&destination) {
-                exchanges.push(destination);
+    let mut reached = Destinations { exchanges: vec![exchange.to_owned()], ..Destinations::default() };
+    let mut at = 0;
+    while let Some(source) = reached.exchanges.get(at).cloned() {
+        let bindings: Vec<Binding> =
+            api.get(&["exchanges", vhost, &source, "bindings", "source"]).await?.unwrap_or_default();
+        for binding in bindings {
+            if binding.destination_type == "queue" {
+                reached.queues.insert(binding.destination.clone());
+            } else if !reached.exchanges.contains(&binding.destination) {
+                reached.exchanges.push(binding.destination.clone());
             }
+            reached.bindings.push((source.clone(), binding));
         }
         at += 1;
     }
-    Ok(Destinations { exchanges, queues })
+    Ok(reached)
 }
 
 async fn fetch_policy(api: &Management, vhost: &str, name: Option<&str>) -> anyhow::Result<Option<Policy>> {

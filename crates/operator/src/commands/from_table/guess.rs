@@ -231,7 +231,7 @@ impl Proposal {
         } else {
             self.decide(format!(
                 "{name} looks like a due time, but outbox.due cannot read the type {type_name}; convert the column to \
-                 timestamptz and set outbox.due, or its events are sent at once"
+                 timestamptz and set outbox.due, or set outbox.due = \"none\" if it is not one"
             ));
         }
     }

@@ -89,7 +89,7 @@ impl SelectedRows {
 
     /// Deletes the rows and adds them to the counts. If a privilege for any table is missing, nothing is deleted.
     pub async fn delete(&mut self, admin: &Admin) -> Result<(), Error> {
-        query(admin, CHECK_PRIVILEGES, &[]).await.map_err(|error| with_operator_grants(admin, error))?;
+        with_operator_grants(admin, query(admin, CHECK_PRIVILEGES, &[]).await).await?;
         for table in &self.tables {
             preflight::require_trusted_code(admin, &table.name, Access::Delete).await?;
         }

@@ -50,8 +50,6 @@ impl SelectedTimers {
         }
         let parameters: [Parameter<'_>; 1] = [(&self.0, Type::TEXT_ARRAY)];
         let rows = commit_separately(admin, || query(admin, statement, &parameters)).await;
-        Ok(rows.map_err(|error| with_operator_grants(admin, error))?[0]
-            .get::<_, i64>("timers")
-            .cast_unsigned())
+        Ok(with_operator_grants(admin, rows).await?[0].get::<_, i64>("timers").cast_unsigned())
     }
 }

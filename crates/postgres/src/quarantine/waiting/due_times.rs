@@ -8,7 +8,7 @@ use crate::connect::sqlstate::Operation;
 use crate::error::{Error, FatalProblem, Reason};
 use crate::outbox_table::{Column, Outbox};
 use crate::preflight::untrusted_code::Access;
-use crate::sql::quote::quoted;
+use crate::sql::quote::{literal, quoted};
 use crate::sql::state::RowState::Scheduled;
 use crate::sql::target::{RelayTarget, TableName};
 use crate::{preflight, source};
@@ -28,40 +28,80 @@ const DUE_NAMES: &str = "dueat duetime scheduledat scheduledfor scheduledtime de
 /// The number of rows that a check of values reads.
 const SAMPLE: u32 = 1000;
 
-/// Returns a warning for each problem. `due` is the value of `outbox.due`, which may be empty. Rows are examined only
-/// with `reads_rows`, and if the role may read them.
-pub async fn check_due_times(
-    admin: &Admin,
-    target: &RelayTarget,
-    due: &str,
-    reads_rows: bool,
-) -> Result<Vec<FatalProblem>, Error> {
+/// Returns the problems for which `init` refuses a table: a column that may be an ignored due time, and a due time without a
+/// zone that the application writes in a session with a local one.
+pub async fn ambiguous_due_times(admin: &Admin, target: &RelayTarget) -> Result<Vec<FatalProblem>, Error> {
     let mut problems = Vec::new();
-    for (name, facts) in target.tables().iter().zip(preflight::inspect(admin, target).await?.tables) {
+    for name in target.tables() {
         let Some(outbox) = source::describe_outbox(admin, name, &target.mapping).await? else { continue };
-        let is_standard = *name == TableName::default_outbox();
-        if is_standard && facts.unpublished.iter().any(|column| column == "due_at") {
-            let why = "the relay does not receive its values, so every event is sent at once";
-            let fix = format!("alter table {name} alter column due_at drop expression");
-            problems.push(problem(name, "due_at", "is generated", why).fix(fix));
-        }
         for column in &outbox.columns {
-            if column.name == due || (is_standard && column.name == "due_at") {
-                problems.extend(check_type(&outbox, column));
-                if reads_rows {
-                    problems.extend(check_values(admin, target, &outbox, column).await?);
-                }
-            } else if due.is_empty()
+            if is_due_column(target, name, column) {
+                problems.extend(check_local_time(admin, target, name, column).await?);
+            } else if target.due.is_empty()
+                && !target.has_no_due_time
                 && looks_like_due_time(&column.name)
                 && !target.columns.contains(&column.name)
             {
-                let why = "the relay sends events at once, unless outbox.due names their due time";
+                let why = "the relay would send every event at once; if the column says when to send an event, name it \
+                    in outbox.due; if it means something else, set outbox.due = \"none\", or rename or drop the column";
                 let fix = format!("set outbox.due = {:?}", column.name);
                 problems.push(problem(name, &column.name, "looks like a due time", why).fix(fix));
             }
         }
     }
     Ok(problems)
+}
+
+/// Returns a warning for each problem other than the [`ambiguous_due_times`]. Rows are examined only with `reads_rows`, and
+/// if the role may read them.
+pub async fn check_due_times(
+    admin: &Admin,
+    target: &RelayTarget,
+    reads_rows: bool,
+) -> Result<Vec<FatalProblem>, Error> {
+    let mut problems = Vec::new();
+    for (name, facts) in target.tables().iter().zip(preflight::inspect(admin, target).await?.tables) {
+        let Some(outbox) = source::describe_outbox(admin, name, &target.mapping).await? else { continue };
+        if *name == TableName::default_outbox() && facts.unpublished.iter().any(|column| column == "due_at") {
+            let why = "the relay does not receive its values, so every event is sent at once";
+            let fix = format!("alter table {name} alter column due_at drop expression");
+            problems.push(problem(name, "due_at", "is generated", why).fix(fix));
+        }
+        for column in outbox.columns.iter().filter(|column| is_due_column(target, name, column)) {
+            if check_local_time(admin, target, name, column).await?.is_none() {
+                problems.extend(check_type(&outbox, column));
+            }
+            if reads_rows {
+                problems.extend(check_values(admin, target, &outbox, column).await?);
+            }
+        }
+    }
+    Ok(problems)
+}
+
+fn is_due_column(target: &RelayTarget, table: &TableName, column: &Column) -> bool {
+    column.name == target.due || (column.name == "due_at" && *table == TableName::default_outbox())
+}
+
+/// The frameworks for which there are presets write UTC, whatever the zone of their session.
+async fn check_local_time(
+    admin: &Admin,
+    target: &RelayTarget,
+    table: &TableName,
+    column: &Column,
+) -> Result<Option<FatalProblem>, Error> {
+    if column.type_id != TIMESTAMP || target.layout.is_some() {
+        return Ok(None);
+    }
+    let zone = preflight::local_zone(&preflight::with_default_zone(admin).await, table, None).await?;
+    Ok(zone.map(|zone| {
+        let what = format!("has no time zone, and the application's sessions use {zone}");
+        let why = "the relay reads it as UTC, so events would be hours early or late; the fix locks and rewrites the \
+            table; if your application writes UTC itself, name that zone in it, or set the database's timezone to UTC";
+        let (name, zone) = (quoted(&column.name), literal(&zone));
+        let fix = format!("alter table {table} alter column {name} type timestamptz using {name} at time zone {zone}");
+        problem(table, &column.name, &what, why).fix(fix)
+    }))
 }
 
 fn problem(table: &TableName, column: &str, what: &str, why: &str) -> FatalProblem {

@@ -85,10 +85,10 @@ async fn measure(database: &OldDatabase, operation: Operation) -> Result<Cost> {
             Operation::Command(_) | Operation::Check => drop(preflight::inspect(&admin, &target).await?),
             Operation::IdlePass => {
                 Activity::read(&admin, &target).await?;
-                quarantine::check_due_times(&admin, &target, "", false).await?;
+                quarantine::check_due_times(&admin, &target, false).await?;
                 check_partitions(&admin, &target).await?;
             }
-            Operation::DueTimeCheck => drop(quarantine::check_due_times(&admin, &target, "", true).await?),
+            Operation::DueTimeCheck => drop(quarantine::check_due_times(&admin, &target, true).await?),
             Operation::TimerSweep => ensure!(sweep_timers(&admin, &target).await?.unexamined == 0),
             Operation::CancellationSweep => {
                 ensure!(sweep_cancellations(&admin, &target).await?.unexamined == 0);
@@ -215,7 +215,7 @@ async fn the_preview_of_erase_is_linear_in_the_number_of_schemas() -> Result<()>
             let (table, publication) = (format!("tenant_{tenant}.outbox"), database.env.name());
             let create = format!(
                 "create schema tenant_{tenant}; create table {table} (like postrider.outbox, number bigserial);
-                 alter publication {publication} add table {table}"
+                 alter table {table} drop due_at; alter publication {publication} add table {table}"
             );
             database.env.execute(&create).await?;
             tables.push(table);

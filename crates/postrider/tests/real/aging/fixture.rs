@@ -141,7 +141,8 @@ impl OldDatabase {
                 let tables: Vec<_> = (first..=last).map(|n| format!("public.tenant_{n}")).collect();
                 let create = |table: &String| {
                     format!(
-                        "create table {table} (like postrider.outbox including all); alter publication {slot} add table {table}"
+                        "create table {table} (like postrider.outbox including all); alter table {table} drop due_at;
+                         alter publication {slot} add table {table}"
                     )
                 };
                 let statements = tables.iter().map(create).collect();

@@ -7,5 +7,6 @@ mod long_statements;
 mod roles;
 mod sample_output;
 mod security_review;
+mod shared_server;
 mod terminal;
 mod xtask_slot;

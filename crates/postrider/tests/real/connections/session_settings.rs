@@ -83,6 +83,7 @@ impl Sessions {
             // The relay's role does not exist until after `init`.
             if !target.ends_with("relay") || self.relay_exists().await? {
                 self.env.execute(&format!("alter {target} reset all")).await?;
+                self.env.execute(&format!("alter {target} set postrider.shared_roles = on")).await?;
                 for (name, value) in settings {
                     self.env.execute(&format!("alter {target} set {name} = '{value}'")).await?;
                 }

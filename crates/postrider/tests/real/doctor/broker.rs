@@ -11,7 +11,7 @@ use super::fixture::{Case, Doctor, PASSWORD, Renewal, fixes};
 use crate::support::TestEnv;
 
 /// The cases run in order, and each leaves the broker in a working state.
-const CASES: [Case; 21] = [
+const CASES: [Case; 22] = [
     Case::with_manual_fix("PR-060", &["set rabbitmq.url = amqp://127.0.0.1:1"], &["restore"]),
     Case::with_manual_fix("PR-061", &["set rabbitmq.url = amqps://127.0.0.1:{port}"], &["restore"]),
     Case::with_manual_fix(
@@ -80,6 +80,13 @@ const CASES: [Case; 21] = [
             "select postrider.emit('order', '1', 'placed', '1')",
         ],
         &["rabbitmqadmin declare binding source={n} destination={n} routing_key='#'"],
+    ),
+    Case::with_manual_fix(
+        "PR-133",
+        &["rabbitmqadmin declare binding source={n} destination={n} routing_key='order*'"],
+        &[
+            "rabbitmqadmin delete binding source={n} destination_type=queue destination={n} properties_key=order%2A",
+        ],
     ),
     Case::with_printed_fix(
         "PR-076",

@@ -172,7 +172,7 @@ async fn a_rehearsal_opens_no_gap_in_a_new_partition() -> Result<()> {
     let name = env.name().to_owned();
     env.execute(&format!(
         "create table events (like postrider.outbox including defaults, sent_at timestamptz) partition by list (event_type);
-         alter table events replica identity full;
+         alter table events drop due_at, replica identity full;
          grant select, update, delete on events to postrider_relay;
          alter publication {name} set table events;
          alter publication {name} set (publish_via_partition_root = true)"

@@ -1,7 +1,6 @@
-//! `doctor` reports each privilege from `roles.sql` that the relay's role has lost, and logins that have too many.
+//! `doctor` reports each privilege from `roles.sql` that the relay's role has lost.
 
 use anyhow::{Result, ensure};
-use testenv::{Postgres, PostgresOptions};
 
 use super::fixture::{Doctor, fixes};
 use crate::support::TestEnv;
@@ -92,29 +91,4 @@ async fn each_revoked_privilege_is_reported() -> Result<()> {
     }
     doctor.wait_resolved(&["PR-010", "PR-012", "PR-013"]).await?;
     doctor.env.expect_delivery().await
-}
-
-/// The server is private, because the other tests' databases would report these logins too.
-#[tokio::test]
-async fn a_writer_of_another_database_is_reported_until_it_cannot_connect() -> Result<()> {
-    let server = Postgres::start(PostgresOptions::default()).await?;
-    let mut doctor = Doctor::new(TestEnv::on_server(&server, "doctor logins").await?);
-    for step in [
-        "create role new_app login in role postrider_writer;
-         create role own_app login in role postrider_writer;
-         create role other_app login in role postrider_writer;
-         grant usage on schema public to own_app",
-        "create database own_copy owner own_app",
-    ] {
-        doctor.step(step).await?;
-    }
-    let found = doctor.findings().await?;
-    ensure!(found.iter().all(|finding| finding["number"] != "PR-113"), "{found:#?}");
-
-    doctor.step("create database other owner other_app").await?;
-    let finding = doctor.find("PR-113").await?;
-    assert_eq!(finding["what"], "logins of other databases may connect to this one (other_app)");
-    doctor.step("grant connect on database {n} to own_app, postrider_relay").await?;
-    doctor.step("revoke connect on database {n} from public").await?;
-    doctor.wait_resolved(&["PR-010", "PR-113"]).await
 }

@@ -201,8 +201,9 @@ async fn the_same_id_in_another_table_is_another_event() -> Result<()> {
     let columns =
         "id serial, aggregate_type text default 'order', aggregate_id text, event_type text default 'placed',
         payload json default '{}', headers json";
-    let tables = format!("create table a ({columns}); create table b ({columns})");
+    let tables = format!("create table a ({columns}); create table b (like a including all)");
     let env = TestEnv::with_tables("same id", &tables, &[("outbox.table", "public.a,public.b")]).await?;
+    env.execute("alter table b alter id set default 1").await?;
     let mut relay = env.start_relay().await?;
     env.execute("insert into a (aggregate_id, headers) values ('1', '[]')").await?;
     env.wait_rows("one row", |rows| rows.len() == 1).await?;

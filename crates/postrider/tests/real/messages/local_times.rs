@@ -26,7 +26,7 @@ async fn local_event_times_are_reported_with_a_fix_that_works() -> Result<()> {
     assert_eq!(fix(&env, REPLAY).await?, None);
 
     env.execute(&format!("{}; insert into events default values", set_zone("America/New_York"))).await?;
-    assert!(expect(&env.program, "doctor", 0).await?.0.contains("PR-131"));
+    assert!(expect(&env.program, "doctor", 1).await?.0.contains("PR-131"));
     let printed = fix(&env, REPLAY).await?.context("a fix")?;
     for line in ["config --from-table events", "find --since 2h", "prune --older-than 4h --dry-run"] {
         assert_eq!(fix(&env, line).await?.as_ref(), Some(&printed), "{line}");

@@ -1,5 +1,6 @@
 //! How outbox rows become AMQP messages.
 
+mod ambiguous_tables;
 mod binary_table;
 mod cloudevents;
 mod column_shapes;
@@ -10,6 +11,7 @@ mod extra_routes;
 mod format;
 mod framework_tables;
 mod from_table;
+mod guard;
 mod headers_exchange;
 mod local_times;
 mod payloads;

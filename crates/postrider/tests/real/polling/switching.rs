@@ -70,7 +70,7 @@ impl TestEnv {
     async fn expect_source(&self, source: &str) -> Result<()> {
         let query =
             "select format('%s pollers, %s triggers, %s slots', (select count(*) from postrider.poller),
-            (select count(*) from pg_trigger where tgrelid = 'postrider.outbox'::regclass),
+            (select count(*) from pg_trigger where tgrelid = 'postrider.outbox'::regclass and tgdeferrable),
             (select count(*) from pg_replication_slots where database = current_database()))";
         let expected =
             if source == "wal" { "0 pollers, 0 triggers, 1 slots" } else { "1 pollers, 1 triggers, 0 slots" };
@@ -82,7 +82,8 @@ impl TestEnv {
 #[tokio::test]
 async fn a_switch_is_refused_if_it_would_leave_out_a_table() -> Result<()> {
     let env = TestEnv::polling("switch tables").await?;
-    env.execute("create table second (like postrider.outbox including all)").await?;
+    env.execute("create table second (like postrider.outbox including all); alter table second drop due_at")
+        .await?;
     let both = env.admin.clone().set("outbox.table", "postrider.outbox,public.second");
     expect(&both, "init", 0).await?;
     for source in ["wal", "polling"] {

@@ -6,8 +6,7 @@ use super::fixture::load;
 use crate::support::{LIMIT, TestEnv, expect, expect_fatal_error, wait_fatal_error};
 
 const OUTBOX: &str = "postrider.outbox";
-const TRIGGER: &str =
-    "select quote_ident(tgname) from pg_trigger where tgrelid = 'postrider.outbox'::regclass";
+const TRIGGER: &str = "select quote_ident(tgname) from pg_trigger where tgrelid = 'postrider.outbox'::regclass and tgdeferrable";
 const SEQUENCE: &str = "select pg_get_serial_sequence('postrider.captured', 'seq')";
 
 mod versioned {
@@ -70,7 +69,8 @@ async fn a_dropped_trigger_stops_the_relay_and_is_a_gap() -> Result<()> {
 async fn a_trigger_that_was_disabled_on_one_partition_is_a_gap() -> Result<()> {
     let mut env = TestEnv::polling("partition trigger").await?;
     env.execute(
-        "create table o (like postrider.outbox including defaults) partition by list (aggregate_type)",
+        "create table o (like postrider.outbox including defaults) partition by list (aggregate_type);
+         alter table o drop due_at",
     )
     .await?;
     env.set("outbox.table", "postrider.outbox,public.o");

@@ -185,7 +185,9 @@ async fn lateness_includes_an_event_that_is_not_stored_yet() -> Result<()> {
 async fn run_and_doctor_warn_about_due_times_that_would_be_misread() -> Result<()> {
     let table = "create table events (id uuid primary key default gen_random_uuid(), aggregate_type text default 'cart',
         aggregate_id text default '1', event_type text default 'abandoned', payload json, send_at timestamp)";
-    let mut env = TestEnv::with_tables("early", table, &[("outbox.table", "public.events")]).await?;
+    let env =
+        TestEnv::with_tables("early", table, &[("outbox.table", "public.events"), ("outbox.due", "send_at")])
+            .await?;
     let warnings = async |env: &TestEnv| {
         let (report, _) = expect(&env.admin, "doctor", 0).await?;
         anyhow::Ok(report.lines().filter(|line| line.contains("PR-130")).collect::<String>())
@@ -195,8 +197,6 @@ async fn run_and_doctor_warn_about_due_times_that_would_be_misread() -> Result<(
         ensure!(found.contains(text), "{text}: {found}");
         Ok(())
     };
-    expect_warning(&env, "looks like a due time").await?;
-    env.set("outbox.due", "send_at");
     expect_warning(&env, "has no time zone").await?;
     let mut relay = env.start_relay().await?;
     relay.wait_log("has no time zone", LIMIT).await?;

@@ -43,7 +43,7 @@ async fn the_index_counts_every_row_change_and_only_inserts_are_events() -> Resu
     let mut relay = env.start_relay().await?;
     let (a, b, c) = (event("a"), event("b"), event("c"));
     env.execute(&format!(
-        "begin; {a} update postrider.outbox set event_version = 2 where aggregate_id = 'a'; {b}
+        "begin; {a} update postrider.outbox set insert_order = 2 where aggregate_id = 'a'; {b}
              delete from postrider.outbox where aggregate_id = 'a';
              insert into postrider.command (verb) values ('nothing'); {c} commit"
     ))

@@ -8,7 +8,8 @@ use super::expect_notice;
 use super::fixture::Service;
 use crate::support::{LIMIT, TestEnv, expect};
 
-const ADD_TENANT: &str = "create table tenant (like postrider.outbox including all)";
+const ADD_TENANT: &str =
+    "create table tenant (like postrider.outbox including all); alter table tenant drop due_at";
 const BOTH: &str = "postrider.outbox,public.tenant";
 
 async fn with_wal_relay(test: &str) -> Result<TestEnv> {
@@ -104,6 +105,7 @@ async fn after_the_handover_a_table_can_be_removed_without_init() -> Result<()> 
 async fn commands_name_the_slot_and_the_stored_events_of_a_former_relay() -> Result<()> {
     let env = TestEnv::uninitialized(Scope::shared("former relay").await?).await?;
     let (mut former, tenant) = (Service::new(&env, "shared").await?, Service::new(&env, "tenant").await?);
+    env.execute("alter table tenant alter id set default nextval('shared_id_seq')").await?;
     former.admin = former.admin.set("outbox.table", "shared,tenant");
     former.init(Source::Wal).await?;
     env.execute("insert into tenant (aggregate_id, due) values ('42', now() + '1 day')").await?;

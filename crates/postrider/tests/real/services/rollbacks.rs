@@ -14,7 +14,7 @@ async fn with_tenant(test: &str, source: Source) -> Result<TestEnv> {
     let mut env = TestEnv::uninitialized(Scope::shared(test).await?).await?;
     env.set("postgres.report_every_ms", "100");
     expect(&env.admin, &format!("init --source {source}"), 0).await?;
-    env.execute("create table tenant (like postrider.outbox including all, region text)").await?;
+    env.execute("create table tenant (like postrider.outbox including all, region text); alter table tenant drop due_at").await?;
     env.grant().await?;
     env.execute("grant select on tenant to postrider_relay").await?;
     if source == Source::Wal {

@@ -58,8 +58,8 @@ impl History {
         if reads_rows {
             self.row_check = Some((Instant::now(), activity.outbox_updates));
         }
-        let mut problems =
-            quarantine::check_due_times(&admin, target, &config.outbox.due, reads_rows).await?;
+        let mut problems = quarantine::ambiguous_due_times(&admin, target).await?;
+        problems.extend(quarantine::check_due_times(&admin, target, reads_rows).await?);
         // A relay that prunes creates the partitions, and logs a failure to do so.
         if config.prune.older_than.is_none() {
             problems.extend(check_partitions(&admin, target).await?);

@@ -182,7 +182,8 @@ impl Fault {
             }
             Fault::StalledDeployment => {
                 let migration = format!(
-                    "create table tenant (like postrider.outbox including all); alter publication {} add table tenant",
+                    "create table tenant (like postrider.outbox including all); alter table tenant drop due_at;
+                     alter publication {} add table tenant",
                     env.name()
                 );
                 env.sql().await?.batch_execute(&migration).await?;

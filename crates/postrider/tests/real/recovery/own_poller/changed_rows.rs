@@ -22,7 +22,7 @@ async fn a_row_with_unsent_content_stays_until_an_operator_decides() -> Result<(
         env.set("outbox.correlation_id", "note");
         set_up(&env).await?;
         env.execute(
-            "insert into events values (1), (2), (3);
+            "begin; insert into events values (1), (2), (3); commit;
              insert into events values (1) on conflict (id) do update set payload = '2';
              update events set note = 'mapped' where id = 2; update events set live = false where id = 3",
         )
@@ -55,7 +55,7 @@ async fn a_new_status_or_column_an_erasure_and_a_rebuilt_message_leave_no_row_ou
     use_status(&mut env);
     set_up(&env).await?;
     env.execute(
-        "insert into events (id, event_type) values (1, 'a'), (2, 'a'), (3, null), (4, null);
+        "begin; insert into events (id, event_type) values (1, 'a'), (2, 'a'), (3, null), (4, null); commit;
          update events set status = 9 where id = 1; update events set event_type = 'corrected' where id = 3",
     )
     .await?;
@@ -101,7 +101,8 @@ async fn a_replaced_key_falls_back_on_the_id_or_is_reported() -> Result<()> {
 async fn turning_deletion_on_spares_a_pending_row_that_was_overwritten() -> Result<()> {
     let mut env = with_rows("late deletion", "(0, 0)").await?;
     set_up(&env).await?;
-    env.execute("grant delete on events to public; insert into events values (1), (2); update events set payload = '2' where id = 2").await?;
+    env.execute("grant delete on events to public; insert into events values (1), (2)").await?;
+    env.execute("update events set payload = '2' where id = 2").await?;
     env.set("outbox.delete_published", "true");
     let mut relay = env.start_relay().await?;
     relay.wait_log("were changed after their events were read", LIMIT).await?;

@@ -77,8 +77,8 @@ async fn a_missing_grant_on_the_receipts_is_reported_and_loses_none() -> Result<
     relay.wait_log(grant, LIMIT).await?;
     expect(&env.admin, "scheduled send --all", 0).await?;
     // An inference would mark the filtered row.
-    env.execute("insert into events (id, live) values (2, false), (3, true); update events set live = true")
-        .await?;
+    env.execute("insert into events (id, live) values (2, false), (3, true)").await?;
+    env.execute("update events set live = true").await?;
     env.wait_message("3").await?;
     relay.wait_reason("postgres", LIMIT).await?;
     env.execute(grant).await?;

@@ -47,7 +47,7 @@ async fn a_row_that_is_completed_after_its_insert_is_counted_and_shown() -> Resu
     set_up(&env).await?;
     let mut relay = env.start_relay().await?;
     env.execute(
-        "insert into events (id, payload) values (1, '{}'), (2, '{}'), (3, '{}');
+        "begin; insert into events (id, payload) values (1, '{}'), (2, '{}'), (3, '{}'); commit;
          update events set payload = '[1]' where id in (1, 2)",
     )
     .await?;

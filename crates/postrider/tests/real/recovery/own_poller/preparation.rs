@@ -78,10 +78,14 @@ async fn older_rows_are_marked_only_after_they_are_sent_or_given_up() -> Result<
         let mut env = with_rows("older rows", "(1, 0), (2, 0)").await?;
         if gives_up {
             // Neither a local time nor the lack of any time may make the claimed row look new.
-            env.execute("alter table events add occurred_at timestamp default (now() at time zone 'JST-9')")
+            env.execute("alter table events add occurred_at timestamp; update events set occurred_at = now() at time zone 'JST-9'")
                 .await?;
         }
         expect(&env.admin, "init", 0).await?;
+        if gives_up {
+            env.execute("alter table events alter occurred_at set default (now() at time zone 'JST-9')")
+                .await?;
+        }
         env.grant().await?;
         env.execute("update events set status = 1 where id = 2").await?;
         use_status(&mut env);
@@ -237,6 +241,7 @@ async fn the_backlog_of_an_added_table_is_not_deleted_if_it_reaches_no_queue() -
     env.set("quarantine.unrouted", "drop");
     expect(&env.admin, "init --existing publish", 0).await?;
     env.queue.unbind(env.name(), "#").await?;
+    env.execute("create sequence ids; alter table events alter id set default nextval('ids')").await?;
     env.execute("create table added (like events including all); insert into added values (2), (3)").await?;
     if Source::selected() == Source::Wal {
         env.execute(&format!("alter publication {} add table added", env.name())).await?;

@@ -58,10 +58,10 @@ async fn a_receipt_deletes_no_other_row_with_the_same_id_or_key() -> Result<()> 
     // The first three rows are sent. Each has a namesake that is quarantined or filtered. The last row gets a payload
     // that is not sent.
     env.execute(
-        "grant delete on events to public;
+        "begin; grant delete on events to public;
          insert into events values (1), (2), (3), (4); delete from events where id in (2, 3);
          insert into events (tenant, id, event_type, live) values ('b', 1, null, true), ('é', 2, null, true), ('é', 3, 'a', false);
-         update events set payload = '2' where id = 4",
+         commit; update events set payload = '2' where id = 4",
     ).await?;
     let mut relay = env.start_relay().await?;
     wait_ids(&env, "events", "1 2 3 4").await?;
@@ -216,6 +216,7 @@ async fn a_table_that_init_has_added_is_marked_before_the_relay_lists_it() -> Re
     use_status(&mut env);
     set_up(&env).await?;
     let _relay = env.start_relay().await?;
+    env.execute("create sequence ids; alter table events alter id set default nextval('ids')").await?;
     env.execute("create table added (like events including all); grant select, update on added to public")
         .await?;
     if Source::selected() == Source::Wal {

@@ -1,0 +1,135 @@
+//! A transaction cannot change an event that it has inserted, and can do everything else.
+
+use anyhow::{Context as _, Result, ensure};
+use testenv::{Scope, Source};
+
+use crate::support::{TestEnv, expect};
+
+const COLUMNS: &str = "id int, aggregate_type text default 'order', aggregate_id text default '1',
+    event_type text default 'placed', payload json default '{}', note text, sent_at timestamptz";
+
+async fn expect_refusal(env: &TestEnv, statements: &str, column: &str) -> Result<()> {
+    let error = env.execute(statements).await.err().with_context(|| format!("refuse {statements}"))?;
+    env.execute("rollback").await?;
+    let expected = format!("cannot change the column {column} of an event");
+    ensure!(format!("{error:?}").contains(&expected), "{error:?}");
+    Ok(())
+}
+
+#[tokio::test]
+async fn no_message_differs_from_the_committed_row() -> Result<()> {
+    for source in [Source::Wal, Source::Polling] {
+        let env = TestEnv::uninitialized(Scope::shared("guard").await?).await?;
+        expect(&env.admin, &format!("init --source {source}"), 0).await?;
+        env.grant().await?;
+        env.execute("grant update on postrider.outbox to postrider_writer").await?;
+        let emit = "begin; set local role postrider_writer; savepoint a;
+            select postrider.emit('order', '1', 'placed', '{}'); release a; savepoint b";
+        for (change, column) in [
+            ("update postrider.outbox set payload = '1'", "payload"),
+            (
+                "update postrider.outbox set insert_order = 1; update postrider.outbox set due_at = 'tomorrow'",
+                "due_at",
+            ),
+            (
+                "insert into postrider.outbox table postrider.outbox on conflict (id) do update set event_type = 'paid'",
+                "event_type",
+            ),
+        ] {
+            expect_refusal(&env, &format!("{emit}; {change}"), column).await?;
+        }
+        let mut relay = env.start_relay().await?;
+        env.execute(&format!(
+            "{emit}; update postrider.outbox set insert_order = 1, payload = payload; commit"
+        ))
+        .await?;
+        assert_eq!(env.next_message().await?.body, b"{}");
+        relay.expect_drain().await?;
+        env.expect_empty_queue().await?;
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn migrations_marks_and_corrections_pass_the_guard() -> Result<()> {
+    let table = format!(
+        "create table events ({COLUMNS}, primary key (id)) partition by range (id);
+         create table low partition of events for values from (0) to (10); grant select, update on events to public"
+    );
+    let settings = [("outbox.table", "events"), ("outbox.published_at", "sent_at")];
+    let env = TestEnv::with_tables("guard passes", &table, &settings).await?;
+    env.execute("create table high partition of events default").await?;
+    expect_refusal(&env, "insert into high values (11); update events set payload = '1'", "payload").await?;
+    expect_refusal(&env, "insert into events values (1); update events set id = 11", "id").await?;
+    for allowed in [
+        "insert into events values (1), (2); update events set note = 'unused', sent_at = null",
+        "insert into events values (3); update events set sent_at = now() where id = 3",
+        "insert into events values (4); update events set payload = '1' where id = 3",
+        "update events set payload = '2' where id = 3; update events set payload = '3' where id = 3",
+        "begin; savepoint a; insert into events values (5); rollback to a;
+         update events set payload = '4' where id = 3; update events set payload = '5' where id = 3; commit",
+        "alter table events alter payload type text; update events set payload = '6' where id = 3",
+    ] {
+        env.execute(allowed).await?;
+    }
+    let mut relay = env.start_relay().await?;
+    env.execute("insert into events values (6)").await?;
+    let is_marked = "select (sent_at is not null)::text from events where id = 6";
+    testenv::eventually("the mark", testenv::LIMIT, async || {
+        Ok((env.text(is_marked).await? == "true").then_some(()))
+    })
+    .await?;
+    relay.expect_drain().await
+}
+
+#[tokio::test]
+async fn init_keeps_the_guard_in_step_with_the_configuration() -> Result<()> {
+    let table = format!("create table events ({COLUMNS})");
+    let mut env = TestEnv::with_tables("guard follows", &table, &[("outbox.table", "events")]).await?;
+    let change = "insert into events values (1); update events set note = random()";
+    env.execute(change).await?;
+    env.set("outbox.correlation_id", "note");
+    expect(&env.admin, "init", 0).await?;
+    expect_refusal(&env, change, "note").await?;
+
+    env.execute(&format!("alter table events disable trigger postrider_guard_{}", env.name())).await?;
+    expect(&env.admin, "init", 0).await?;
+    env.execute(change).await?;
+    let (report, _) = expect(&env.admin, "doctor", 0).await?;
+    ensure!(report.contains("PR-132") && report.contains("enable trigger"), "{report}");
+    Ok(())
+}
+
+#[tokio::test]
+async fn an_init_that_does_not_own_the_table_prints_the_guard() -> Result<()> {
+    let mut env = TestEnv::uninitialized(Scope::shared("guard owner").await?).await?;
+    let name = env.name().to_owned();
+    env.execute(&format!(
+        "create role {name} login replication password 'relay-secret'; grant create on database {name} to {name};
+         create table events ({COLUMNS}); alter table events owner to {name}"
+    ))
+    .await?;
+    env.set("outbox.table", "events");
+    let installer = env.admin.clone().set("postgres.url", env.scope.postgres_url(&name, "relay-secret"));
+    expect(&installer, "init --source wal", 0).await?;
+    env.execute(&format!(
+        "drop trigger postrider_guard_{name} on events; alter table events owner to postgres"
+    ))
+    .await?;
+
+    let (_, notices) = expect(&installer, "init", 0).await?;
+    let (report, _) = expect(&env.admin, "doctor", 0).await?;
+    ensure!(report.contains("public.events has no guard"), "{report}");
+    let start = notices.find("create or replace trigger").with_context(|| notices.clone())?;
+    env.execute(&notices[start..=notices.rfind(';').context("the last statement")?]).await?;
+    expect_refusal(&env, "insert into events values (1); update events set payload = '1'", "payload").await?;
+
+    for command in ["slot drop --yes", &format!("slot forget {name} --yes")] {
+        expect(&env.admin, command, 0).await?;
+    }
+    assert_eq!(
+        env.text("select count(*)::text from pg_trigger where tgrelid = 'events'::regclass").await?,
+        "0"
+    );
+    Ok(())
+}
