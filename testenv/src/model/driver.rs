@@ -165,6 +165,12 @@ impl<'a> Driver<'a> {
             }
         }
         for &name in driver.setup.relays() {
+            // A relay that marks its rows can leave the decision about older ones for later.
+            let marks = name == RelayName::First && model.settings.mark.is_some();
+            if driver.setup.has(Feature::OldRow) && !marks {
+                let skip = ["init", "--existing", "skip", "--source", &driver.setup.source.to_string()];
+                driver.program(name, ADMIN).expect(&skip).await?;
+            }
             driver.init(name).await?;
         }
         for &name in driver.setup.relays() {

@@ -240,8 +240,9 @@ impl Model {
                 continue;
             }
             let is_left_out = matches!(item.state, State::Skipped | State::Filtered) && !event.is_filtered;
-            let is_given_up =
-                item.state == State::Skipped && event.id.0 > 0 && event.shape != Shape::Filtered;
+            // A relay that does not mark from the start is set up with `--existing skip`, which gives up the old row.
+            let is_decided = event.id.0 > 0 || self.setup.has(Feature::LateMarks);
+            let is_given_up = item.state == State::Skipped && is_decided && event.shape != Shape::Filtered;
             let is_finished = !item.is_replay
                 && (is_given_up
                     || matches!(

@@ -148,7 +148,7 @@ async fn a_decision_is_kept_for_as_long_as_its_outbox_row() -> Result<()> {
 
     env.queue.bind(env.name(), "#").await?;
     lose_source(&env, Source::Polling).await?;
-    expect(&env.admin, "recover", 0).await?;
+    env.recover_after_deletions().await?;
     env.expect_empty_queue().await?;
     // The row of a late cancellation may also belong to a duplicate of an event that was sent.
     wait_found(&env.admin, "--all", &["discarded", "cancelled", "unknown"]).await.map(drop)
@@ -211,7 +211,7 @@ async fn the_same_id_in_another_table_is_another_event() -> Result<()> {
     relay.expect_drain().await?;
     lose_source(&env, Source::Wal).await?;
     env.execute("update a set headers = null; insert into b (aggregate_id) values ('2')").await?;
-    expect(&env.admin, "recover", 0).await?;
+    env.recover_after_deletions().await?;
     assert_eq!(delivered_ids(&env).await?, ["1"]);
     assert_eq!(find(&env.admin, "--aggregate order/1").await?[0]["state"], "discarded");
     Ok(())

@@ -147,7 +147,7 @@ async fn frozen_rows_older_than_two_billion_transactions_are_not_resent() -> Res
     server.start_again().await?;
     env.sql = env.sql().await?;
     assert_eq!(env.text("select (age(xmin) < 0)::text from postrider.outbox").await?, "true");
-    expect(&env.admin, "slot create", 0).await?;
+    expect(&env.admin, "init --existing skip", 0).await?;
     expect(&env.admin, "slot drop --yes", 0).await?;
     let missed = env.write_event().await?;
     expect(&env.admin, "recover", 0).await?;

@@ -86,7 +86,7 @@ async fn generated_configurations_deliver_the_first_event() -> Result<()> {
         let file = directory.write("postrider.toml", &config)?;
         env.admin = env.admin.clone().env("POSTRIDER_CONFIG", &file);
         env.program = env.program.clone().env("POSTRIDER_CONFIG", &file);
-        expect(&env.admin, "init", 0).await?;
+        expect(&env.admin, "init --existing skip", 0).await?;
         env.grant().await?;
         let mut relay = env.start_relay().await?;
         env.execute(&insert).await?;

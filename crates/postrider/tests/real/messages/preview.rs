@@ -20,7 +20,7 @@ async fn mistakes_are_found_before_anything_is_published() -> Result<()> {
     env.set("outbox.only", "live=true");
     let (text, problems) = expect(&env.admin, "preview --limit 1", 1).await?;
     assert!(text.contains("bad_value") && problems.contains("occurred_at::epoch_ms"), "{text}{problems}");
-    expect(&env.admin, "init", 0).await?;
+    expect(&env.admin, "init --existing skip", 0).await?;
     env.grant().await?;
     assert!(expect(&env.program, "doctor", 1).await?.0.contains("PR-058"));
 

@@ -124,7 +124,7 @@ async fn a_recovery_does_not_revive_earlier_versions_in_the_partitioned_outbox()
     ] {
         env.execute(&statement).await?;
     }
-    expect(&env.admin, "recover", 0).await?;
+    env.recover_after_deletions().await?;
     let mut relay = env.start_relay().await?;
     assert_eq!(send_pending(&env).await?, ["2", "4"]);
     relay.expect_drain().await

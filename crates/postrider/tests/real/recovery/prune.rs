@@ -345,7 +345,7 @@ mod versioned {
              select 'order', n, 'placed', to_json(repeat('x', 1000)) from generate_series(1, 2000) n",
         )
         .await?;
-        env.admin.expect(&["init"]).await?;
+        env.admin.expect(&["init", "--existing", "skip"]).await?;
         env.grant().await?;
         let (report, _) = expect(&env.program, "doctor", 0).await?;
         assert!(report.contains("PR-140") && report.contains(WARNING), "{report}");

@@ -86,14 +86,15 @@ impl TestEnv {
         Self::connect(testenv::TestEnv::without_objects(scope, BINARY, queue)).await
     }
 
-    /// Runs `statements` in an empty database, applies `settings` and runs `postrider init`.
+    /// Runs `statements` in an empty database, applies `settings` and runs `postrider init`, which skips any rows.
     pub(crate) async fn with_tables(test: &str, statements: &str, settings: &[(&str, &str)]) -> Result<Self> {
         let mut env = Self::uninitialized(Scope::shared(test).await?).await?;
         for (key, value) in settings {
             env.set(key, value);
         }
         env.execute(statements).await?;
-        expect(&env.admin, "init", 0).await?;
+        let has_rows = statements.contains("insert into");
+        expect(&env.admin, if has_rows { "init --existing skip" } else { "init" }, 0).await?;
         env.grant().await?;
         Ok(env)
     }
