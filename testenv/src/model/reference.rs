@@ -377,7 +377,7 @@ mod tests {
         let text = "setup wal standard scope-key
                     emit-later 1 order/a paid
                     scheduled-cancel-during first id 1 fall-due";
-        assert_eq!(results(text), [(vec![], false), (vec![1], false), (vec![1], true)].into());
+        assert_eq!(results(text), [(vec![], false), (vec![1], true)].into());
     }
 
     #[test]

@@ -5,6 +5,7 @@
 use std::process::ExitCode;
 
 use postrider_postgres::RowState::{Cancelled, Delivered, Discarded, Parked, Released, Scheduled, Waiting};
+use postrider_postgres::quarantine::CANCELLED;
 use postrider_postgres::quarantine::filter::Condition;
 use postrider_postgres::quarantine::view::query_quarantine;
 use postrider_postgres::sql::quote::comma_list;
@@ -48,6 +49,10 @@ impl Unmatched {
         for (name, filter) in ids.chain(positions) {
             let mut condition = Condition::of(slot, &filter);
             condition.require(&format!("q.state in ({})", comma_list(states)));
+            if !states.contains(&Cancelled) {
+                // The row of an event that the application has cancelled stays scheduled until the relay notices.
+                condition.require(&format!("q.state <> {Scheduled} or not {CANCELLED}"));
+            }
             let statement = format!("select from postrider.quarantine q where {} limit 1", condition.text());
             if query_quarantine(admin, "look for the named events", &statement, &condition).await?.is_empty()
             {
