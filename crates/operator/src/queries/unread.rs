@@ -9,6 +9,7 @@ use std::time::Duration;
 use postrider_postgres::connect::sqlstate::Operation;
 use postrider_postgres::outbox_table::Outbox;
 use postrider_postgres::preflight::coverage::full_xid;
+use postrider_postgres::preflight::recorded_relays::RecordedRelays;
 use postrider_postgres::prune::Limits;
 use postrider_postgres::quarantine::view::SCAN_TIMEOUT;
 use postrider_postgres::sql::quote::comma_list;
@@ -64,7 +65,7 @@ impl Unread {
         if !filter.reasons.is_empty() || filter.older_than.is_some() || !filter.positions.is_empty() {
             return Ok(Self::default());
         }
-        let filter = event_filter(filter);
+        let (filter, target) = (event_filter(filter), &with_all_tables(admin, target).await?);
         let count = |outbox: &Outbox, rows: &Rows| {
             let due = outbox.due_time()?;
             let is_wanted = if includes_due { is_timer(outbox) } else { format!("{due} > now()") };
@@ -112,6 +113,14 @@ impl Unread {
         unread.events += stored.cast_unsigned().saturating_sub(request.events);
         Ok(unread)
     }
+}
+
+/// Adds those of the relay's tables that a partial configuration lacks.
+async fn with_all_tables(admin: &Admin, target: &RelayTarget) -> Result<RelayTarget, Error> {
+    let relays = RecordedRelays::read(admin, target).await?.relays;
+    let own = relays.iter().filter(|relay| relay.slot == target.slot() && !relay.listed.is_empty());
+    let tables = target.tables().iter().chain(own.flat_map(|relay| &relay.omitted));
+    Ok(target.for_relay(target.slot(), None, tables.cloned().collect()))
 }
 
 /// Waits for the relay for up to `wait`, and calls [`Backlog::count`] unless it has caught up.

@@ -43,7 +43,7 @@ pub struct RecordedRelay {
     /// The other existing tables that it reads.
     pub unlisted: Vec<TableName>,
     /// The tables of its outbox that the configuration lacks. A table that `init` has removed is not among them.
-    omitted: Vec<TableName>,
+    pub omitted: Vec<TableName>,
     /// Whether anything is known about its tables.
     pub has_tables: bool,
     /// Whether its publication names a configured table.
