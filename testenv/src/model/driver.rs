@@ -391,7 +391,7 @@ impl<'a> Driver<'a> {
                 self.clusters.restore(self.setup.source).await?;
                 self.reconnect().await?;
                 for &name in self.setup.relays() {
-                    recover(&self.program(name, ADMIN), model).await?;
+                    recover(&self.program(name, ADMIN)).await?;
                     self.init(name).await?;
                 }
                 if self.setup.table == Table::Own {
@@ -439,7 +439,7 @@ impl<'a> Driver<'a> {
             }
             RelayAction::AutoRecover if !is_wal => self.admin.batch_execute(&enable).await?,
             RelayAction::Start | RelayAction::AutoRecover => {}
-            RelayAction::Recover => recover(&admin, model).await?,
+            RelayAction::Recover => recover(&admin).await?,
             RelayAction::Forget => {
                 self.forget(name).await?;
                 admin.expect(&["init", "--source", "wal", "--existing", "publish"]).await?;
@@ -567,10 +567,9 @@ fn configure(program: Program, setup: &Setup, name: RelayName) -> Program {
 /// Part of the error for a gap that stays open after a recovery.
 const MAY_BE_LOST: &str = "events may be lost";
 
-/// Runs `recover`. It may report a loss only if a row has been deleted.
-async fn recover(admin: &Program, model: &Model) -> Result<()> {
+/// Runs `recover`. It may report a loss, because each probe deletes its row. The model of rollouts checks that report.
+async fn recover(admin: &Program) -> Result<()> {
     let output = admin.output(&["recover"]).await?;
-    let is_justified = output.stderr.contains(MAY_BE_LOST) && model.has_removed_rows();
-    ensure!(output.code == Some(0) || is_justified, "recover has failed: {output}");
+    ensure!(output.code == Some(0) || output.stderr.contains(MAY_BE_LOST), "recover has failed: {output}");
     Ok(())
 }

@@ -108,8 +108,11 @@ async fn plan(config: &Config, init: &Init, admin: &Admin, target: &RelayTarget)
             Ok(true) => Change::SwitchSource,
             Err(error) if source != recorded => return Err(error.into()),
             Ok(false) => {
-                // With marking, the rows say which of them are unsent, and the decision can be made later.
-                expects_no_rows = init.existing.is_none() && config.outbox.marking().is_none();
+                // With marking, the rows say which of them are unsent, and the decision can be made later. The triggers
+                // of a database that was made from a schema-only dump have captured its rows.
+                expects_no_rows = init.existing.is_none()
+                    && config.outbox.marking().is_none()
+                    && !preflight::has_polling_triggers(admin, target.slot()).await?;
                 Change::Create
             }
             // The installation explains a failed inspection better.

@@ -143,8 +143,12 @@ impl Outbox {
 
     /// Writes an event whose row is deleted at once, so that no command finds it.
     pub(super) fn probe(self, id: &str) -> String {
-        let ids = [id.to_owned()];
-        self.insert(&ids, PROBE, PROBE, Shape::Plain, "null") + &self.delete(&ids)
+        self.lasting_probe(id) + &self.delete(&[id.to_owned()])
+    }
+
+    /// Writes such an event, but keeps its row.
+    pub(super) fn lasting_probe(self, id: &str) -> String {
+        self.insert(&[id.to_owned()], PROBE, PROBE, Shape::Plain, "null")
     }
 
     /// Like [`Self::probe`], for another table with the same columns.

@@ -235,7 +235,7 @@ impl<'a> RolloutDriver<'a> {
     /// Waits until the relay has acknowledged an event of the first table, and empties the queues.
     async fn settle(&mut self) -> Result<()> {
         let probe = database::probe_id();
-        self.admin.batch_execute(&Outbox::of(&Setup::default()).probe(&probe)).await?;
+        self.admin.batch_execute(&Outbox::of(&Setup::default()).lasting_probe(&probe)).await?;
         let relay = self.relay.as_mut().context("find the relay")?;
         eventually("an event of the first table", self.patience, async || {
             ensure!(relay.is_running()?, "the relay has exited:\n{}", relay.log_text());

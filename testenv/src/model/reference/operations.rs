@@ -147,11 +147,6 @@ impl Model {
         Ok(())
     }
 
-    /// Whether the row of any event is gone.
-    pub(in crate::model) fn has_removed_rows(&self) -> bool {
-        self.events.values().any(|event| !event.has_row)
-    }
-
     /// Sends the missed events from their rows. Any other row may be read again too.
     fn recover(&mut self, name: RelayName) -> Accepted {
         self.check_recovery_with_marks(name)?;

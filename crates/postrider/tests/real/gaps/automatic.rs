@@ -156,7 +156,7 @@ async fn rows_that_prune_or_erase_has_deleted_keep_no_gap_open() -> Result<()> {
     relay.expect_drain().await?;
     expect(&env.admin, DROP_SLOT, 0).await?;
     env.execute(&emit("erased")).await?;
-    expect(&env.admin, "erase --aggregate order:1 --yes", 0).await?;
+    expect(&env.admin, "erase --aggregate order/1 --yes", 0).await?;
     eventually("the statistics to have both deletions", LIMIT, async || {
         let deleted =
             env.text("select pg_stat_get_tuples_deleted('postrider.outbox'::regclass)::text").await?;
