@@ -204,6 +204,8 @@ fn a_traceparent_header_counts_if_the_column_has_no_value() {
         (r#", "traceparent": null"#, TRACE, 0),
         (r#", "traceparent": """#, TRACE, 0),
         (r#", "traceparent": "column""#, "column", 1),
+        (r##", "traceparent": "#Tue Jan 05\r\ntracestate=a\r\ntraceparent=column\r\n""##, "column", 1),
+        (r##", "traceparent": "#Tue Jan 05\n""##, TRACE, 0),
     ] {
         let mapped = with_trace_header(&format!("{TRACE:?}"), column).unwrap();
         assert_eq!(trace_headers(&mapped.message), [HeaderValue::Text(expected)], "{column}");

@@ -46,8 +46,23 @@ impl Layout {
     }
 
     fn row<'a>(&'a self, values: &'a [Value<'a>]) -> Row<'a> {
-        let cells = self.columns.map(|column| column.cell(values));
+        let mut cells = self.columns.map(|column| column.cell(values));
+        if let Some(Value::Text(text)) = cells.traceparent.value {
+            cells.traceparent.value = Some(trace_context(text));
+        }
         Row { table: &self.table, cells, extras: &self.extras, insert_order: self.insert_order, values }
+    }
+}
+
+/// Debezium's tracing column is a Java properties text, which has the trace context in one of its lines, if at all. Any other
+/// text is the trace context itself.
+fn trace_context(text: &[u8]) -> Value<'_> {
+    let mut lines = text.split(|&byte| byte == b'\n');
+    match lines.find_map(|line| line.strip_prefix(b"traceparent=")) {
+        Some(value) => Value::Text(value.trim_ascii_end()),
+        // `Properties.store` begins with a comment.
+        None if text.starts_with(b"#") && text.ends_with(b"\n") => Value::Null,
+        None => Value::Text(text),
     }
 }
 
