@@ -86,6 +86,11 @@ pub(super) fn guess_unpublished(counts: &Counts, declared: &DeclaredValues, publ
             distinct.push(value);
         }
     }
+    // The setting cannot be empty, but a poller that keeps up leaves only sent rows.
+    if distinct.is_empty() {
+        let listed = declared.listed.iter().find(|value| *value != published);
+        distinct.push(listed.map_or("pending", String::as_str).to_owned());
+    }
     distinct
 }
 
@@ -102,6 +107,8 @@ mod tests {
             ("1=30 2=20 0=5", "", "", "2", "0 1"),
             ("30=90 10=5 20=1", "10", "", "30", "10 20"),
             ("ok=7 null=2", "", "", "ok", "null"),
+            ("sent=9", "", "", "sent", "pending"),
+            ("sent=9", "", "fresh sent", "sent", "fresh"),
         ] {
             let count = |item: &str| {
                 let (value, rows) = item.split_once('=').expect("a count");
