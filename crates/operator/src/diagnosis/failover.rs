@@ -9,18 +9,22 @@ use postrider_postgres::connect::hosts::{TWO_PRIMARIES, describe_two_primaries};
 use postrider_postgres::connect::server::Host;
 use postrider_postgres::connect::sqlstate::Operation;
 use postrider_postgres::sql::quote::double_quoted;
-use postrider_postgres::{Admin, Error, Finding, FindingCode, Inspection, StandbyFacts, literal};
+use postrider_postgres::{Admin, Error, Finding, FindingCode, Inspection, StandbyFacts, literal, preflight};
 use postrider_relay::{Quotes, ShellCommand};
 
 use super::server_facts::ServerFacts;
 
-/// Whether slot $1 is unusable, whether it blocks synchronization, and whether it lacks the failover flag. Columns that older
-/// versions lack are read through JSON.
+/// A copy that is being synchronized is normally only seconds behind.
+const COPY_BEHIND_BYTES_MAX: i64 = 64 << 20;
+
+/// Whether slot $1 is unusable, whether it blocks synchronization, whether it lacks the failover flag, and how far it is behind
+/// the position $2. Columns that older versions lack are read through JSON.
 const STANDBY_SLOT: &str = "
 select coalesce(s.temporary or s.wal_status = 'lost' or to_jsonb(s) ->> 'conflicting' = 'true'
     or to_jsonb(s) ->> 'invalidation_reason' is not null, false) as is_unusable,
   coalesce(to_jsonb(s) ->> 'synced' = 'false' and current_setting('sync_replication_slots', true) = 'on', false) as is_blocking,
-  coalesce(to_jsonb(s) ->> 'failover' = 'false', false) as lacks_flag
+  coalesce(to_jsonb(s) ->> 'failover' = 'false', false) as lacks_flag,
+  coalesce(pg_wal_lsn_diff($2::text::pg_lsn, s.confirmed_flush_lsn), 0)::bigint as bytes_behind
 from pg_replication_slots s where s.slot_name = $1::text";
 
 /// The slot's failover flag.
@@ -48,12 +52,12 @@ impl ServerFacts {
         flag: FailoverFlag,
         inspection: &Inspection,
     ) -> Vec<Finding> {
-        if self.standby_slots.is_empty() && self.synchronous_standby_names.is_empty() {
+        if !self.has_standby && self.synchronous_standby_names.is_empty() {
             return Vec::new();
         }
         let lists_slots = self.synchronized_standby_slots.as_deref().is_some_and(|slots| !slots.is_empty());
-        let waits =
-            inspection.standbys.has_synchronous() || (lists_slots && flag.actual.unwrap_or(flag.wanted));
+        let waits = (inspection.standbys.has_synchronous() && self.commits_wait)
+            || (lists_slots && flag.actual.unwrap_or(flag.wanted));
         let ahead = (!waits).then(|| self.ahead(admin.version(), flag));
         let copy = match flag.actual {
             Some(actual) if actual != flag.wanted => {
@@ -76,6 +80,12 @@ impl ServerFacts {
             let why = format!("an event can be published whose commit a failover then loses; {advice}");
             Finding::warning(FindingCode::AheadOfStandbys, "the slot may be ahead of the standbys", why)
         };
+        if !self.synchronous_standby_names.is_empty() {
+            return finding(
+                "commits do not wait for the synchronous standbys, because synchronous_commit is local or off; set it to on \
+                 for the sessions that write events",
+            );
+        }
         if version < 17 {
             return finding(
                 "synchronous replication prevents it, and so does synchronized_standby_slots from PostgreSQL 17 on",
@@ -87,7 +97,14 @@ impl ServerFacts {
                  no effect on a slot without the failover flag",
             );
         }
-        let fixes = self.set("synchronized_standby_slots", &literal(&self.standby_slots.join(", ")));
+        // A slot without a standby would stop delivery at once.
+        if self.active_standby_slots.is_empty() {
+            return finding(
+                "connect each standby that may be promoted through a physical slot, and list those slots in \
+                 synchronized_standby_slots",
+            );
+        }
+        let fixes = self.set("synchronized_standby_slots", &literal(&self.active_standby_slots.join(", ")));
         finding(
             "list the slots of all standbys that may be promoted, and a slot with the failover flag waits until each has \
              received a commit; delivery stops while one of them is down",
@@ -188,7 +205,10 @@ async fn check_host(
             table; set wal_level = logical on that standby too, and restart it";
         return Ok(Some(Finding::warning(FindingCode::StandbySlot, what, why)));
     }
-    let rows = other.query("read the slot", Operation::Relay, STANDBY_SLOT, &[slot]).await?;
+    let position =
+        format!("(select confirmed_flush_lsn from pg_replication_slots where slot_name = {})", literal(slot));
+    let position = preflight::position(admin, &position).await?.unwrap_or_default().to_string();
+    let rows = other.query("read the slot", Operation::Relay, STANDBY_SLOT, &[slot, &position]).await?;
     let needs_recovery = "if it is promoted, undelivered events must be recovered from the outbox table; check \
                           the slot synchronization of PostgreSQL or your cluster manager";
     let (state, why) = match rows.first() {
@@ -207,6 +227,14 @@ async fn check_host(
             "PostgreSQL does not synchronize that copy, and Patroni 4.1 and later no longer advance it, so it retains WAL; \
              with Patroni, set recover.failover = false, and run doctor again"
                 .to_owned(),
+        ),
+        Some(row) if row.get::<_, i64>("bytes_behind") > COPY_BEHIND_BYTES_MAX => (
+            "is far behind",
+            format!(
+                "that copy lacks {} MB, which the standby retains; unless that shrinks within a minute, the copy is no longer \
+                 being synchronized, and a promotion repeats those events or finds it invalidated",
+                row.get::<_, i64>("bytes_behind") >> 20
+            ),
         ),
         Some(_) => return Ok(None),
     };

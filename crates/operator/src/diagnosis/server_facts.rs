@@ -26,7 +26,12 @@ pub(super) struct ServerFacts {
     pub(super) synchronous_standby_names: String,
     pub(super) synchronized_standby_slots: Option<String>,
     idle_slot_timeout: Option<String>,
-    pub(super) standby_slots: Vec<String>,
+    /// Whether there is a physical slot, or a standby that streams without one.
+    pub(super) has_standby: bool,
+    /// The physical slots that are in use.
+    pub(super) active_standby_slots: Vec<String>,
+    /// Whether `synchronous_commit` lets commits wait for the synchronous standbys.
+    pub(super) commits_wait: bool,
     /// Whether any standby has a logical slot, which its feedback reports as the `catalog_xmin` of its physical slot. `None` if
     /// none has reported one, and none is connected.
     pub(super) standby_has_logical_slot: Option<bool>,
@@ -142,9 +147,13 @@ select jsonb_build_object(
   'synchronous_standby_names', current_setting('synchronous_standby_names'),
   'synchronized_standby_slots', current_setting('synchronized_standby_slots', true),
   'idle_slot_timeout', current_setting('idle_replication_slot_timeout', true),
-  'standby_slots', coalesce((
+  'has_standby', exists (select from pg_replication_slots where slot_type = 'physical' and not temporary)
+    or exists (select from pg_stat_replication r join pg_stat_activity a using (pid)
+      where a.datid is null and r.application_name not in ('pg_basebackup', 'pg_receivewal')),
+  'active_standby_slots', coalesce((
     select jsonb_agg(slot_name order by slot_name) from pg_replication_slots
-    where slot_type = 'physical' and not temporary), '[]'),
+    where slot_type = 'physical' and not temporary and active), '[]'),
+  'commits_wait', current_setting('synchronous_commit') not in ('off', 'local'),
   'standby_has_logical_slot', (
     select bool_or(catalog_xmin is not null) from pg_replication_slots
     where slot_type = 'physical' and not temporary and (active or catalog_xmin is not null)),

@@ -210,7 +210,7 @@ findings! {
     "Two hosts in `postgres.url` accept writes."
     "Stop the one with the lower timeline."
 52 StandbySlot "standby_slot" "warning" [FindingCode::StandbySlot]
-    "Another host in `postgres.url` is unreachable, has too low a `wal_level`, has no usable copy of the slot, or has its own slot of that name. With a single host, no standby reports a copy (PostgreSQL 17 and later)."
+    "Another host in `postgres.url` is unreachable, has too low a `wal_level`, has no usable copy of the slot or one that is 64 MB behind, or has its own slot of that name. With a single host, no standby reports a copy (PostgreSQL 17 and later)."
     "Raise `wal_level`, set up slot synchronization, and drop a former primary's own slot."
 57 Feature "feature" "error"
     "`recover.auto`, `prune.older_than`, `outbox.published_at`, `outbox.delete_published` or `canary.every_s` is set but \

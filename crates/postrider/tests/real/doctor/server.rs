@@ -13,7 +13,7 @@ use crate::support::{TestEnv, expect};
 
 /// Findings that one `doctor --fix` script resolves, except for the last, which needs a replication
 /// connection.
-const TOGETHER: [&str; 7] = ["PR-039", "PR-040", "PR-041", "PR-043", "PR-046", "PR-047", "PR-048"];
+const TOGETHER: [&str; 6] = ["PR-039", "PR-040", "PR-041", "PR-043", "PR-046", "PR-048"];
 
 /// The cases run in order. Those that depend on the amount of retained WAL start with a new slot.
 const CASES: [Case; 6] = [
@@ -109,14 +109,10 @@ async fn check_fix_script(doctor: &mut Doctor) -> Result<()> {
         doctor.step(&command).await?;
     }
     doctor.wait_resolved(&TOGETHER).await?;
-    // There is no standby that the slot could wait for.
-    for step in [
-        "alter system reset synchronized_standby_slots",
-        "{reload}",
-        "select pg_drop_replication_slot('standby')",
-    ] {
-        doctor.step(step).await?;
-    }
+    // Delivery would stop if the slot had to wait for a physical slot that no standby uses.
+    let ahead = found.iter().find(|finding| finding["number"] == "PR-047").context("find PR-047")?;
+    ensure!(fixes(ahead).is_empty(), "{ahead}");
+    doctor.step("select pg_drop_replication_slot('standby')").await?;
     Ok(())
 }
 

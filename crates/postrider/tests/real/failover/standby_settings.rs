@@ -9,6 +9,29 @@ use testenv::{LIMIT, PostgresOptions, Source, Stop};
 
 use super::cluster::Cluster;
 
+#[tokio::test(flavor = "multi_thread")]
+async fn doctor_reports_standbys_that_would_fail_a_promotion() -> Result<()> {
+    let options = PostgresOptions { fsync: false, ..PostgresOptions::default() };
+    let mut cluster = Cluster::with_standby_for(Source::Wal, "weak_standby", options).await?;
+    cluster.copy_slot(1).await?;
+    for _ in 0..6 {
+        cluster.execute("select pg_logical_emit_message(false, '', ''); select pg_switch_wal()").await?;
+    }
+    cluster.admin().expect(&["slot", "advance", "--to", "end", "--yes"]).await?;
+    cluster.expect_finding("PR-052", "is far behind on the standby").await?;
+
+    cluster.set(1, "primary_slot_name", "")?;
+    cluster.wait_until(0, "select not bool_or(active) from pg_replication_slots").await?;
+    cluster.execute("select pg_drop_replication_slot('node1')").await?;
+    cluster.wait_until(0, "select count(*) = 1 from pg_stat_replication").await?;
+    cluster.expect_finding("PR-047", "may be ahead of the standbys").await?;
+
+    cluster.set(0, "synchronous_commit", "local")?;
+    cluster.set(0, "synchronous_standby_names", "*")?;
+    cluster.wait_until(0, "select current_setting('synchronous_standby_names') = '*'").await?;
+    cluster.expect_finding("PR-047", "synchronous_commit is local or off").await
+}
+
 async fn wait_stalled(relay: &testenv::relay::Relay, cause: &str) -> Result<()> {
     testenv::eventually(cause, LIMIT, async || {
         let status = relay.status().await?;
