@@ -944,7 +944,7 @@ begin
 end
 $$;
 comment on function postrider.review_deletions is
-    'Internal: decides about the repaired gaps of a slot, or else records its tables'' counts of deleted rows for a checkpoint.';
+    'Internal: decides about the repaired gaps of a slot, or records its tables'' counts of deleted rows for a checkpoint.';
 
 -- "deleted" has the number of rows for each OID. Only the tables from which the caller may delete count.
 create or replace function postrider.excuse_deletions(deleted jsonb) returns void

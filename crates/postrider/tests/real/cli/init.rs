@@ -204,7 +204,9 @@ async fn init_reports_blocking_transactions_and_times_out_cleanly() -> Result<()
     let output = tokio::time::timeout(LIMIT, init.wait_with_output()).await??;
     ensure!(output.status.success(), "{output:?}");
     let printed = String::from_utf8(output.stdout)?;
-    let late = |object: &str| if object.contains("slot") { "created" } else { "present" };
+    let late = |object: &str| {
+        if object.contains("slot") || object.contains("guard") { "created" } else { "present" }
+    };
     assert_objects(&printed, &env, late);
     env.grant().await?;
     env.expect_delivery().await

@@ -56,8 +56,12 @@ async fn migrations_marks_and_corrections_pass_the_guard() -> Result<()> {
         "create table events ({COLUMNS}, primary key (id)) partition by range (id);
          create table low partition of events for values from (0) to (10); grant select, update on events to public"
     );
-    let settings = [("outbox.table", "events"), ("outbox.published_at", "sent_at")];
-    let env = TestEnv::with_tables("guard passes", &table, &settings).await?;
+    let mut env = TestEnv::uninitialized(Scope::shared("guard passes").await?).await?;
+    env.set("outbox.table", "events");
+    env.set("outbox.published_at", "sent_at");
+    env.execute(&table).await?;
+    expect(&env.admin, "init --existing skip", 0).await?;
+    env.grant().await?;
     env.execute("create table high partition of events default").await?;
     expect_refusal(&env, "insert into high values (11); update events set payload = '1'", "payload").await?;
     expect_refusal(&env, "insert into events values (1); update events set id = 11", "id").await?;

@@ -112,6 +112,7 @@ async fn commands_name_the_slot_and_the_stored_events_of_a_former_relay() -> Res
     former.catch_up().await?;
     former.admin = former.admin.set("outbox.table", "shared");
     former.catch_up().await?;
+    expect(&tenant.admin, "init --source polling --existing skip", 0).await?;
     tenant.init(Source::Polling).await?;
 
     for line in ["status", "doctor"] {

@@ -81,7 +81,9 @@ async fn older_rows_are_marked_only_after_they_are_sent_or_given_up() -> Result<
             env.execute("alter table events add occurred_at timestamp; update events set occurred_at = now() at time zone 'JST-9'")
                 .await?;
         }
-        expect(&env.admin, "init", 0).await?;
+        // Up to release 0.13, a plain `init` left the rows undecided.
+        expect(&env.admin, "init --existing skip", 0).await?;
+        env.execute(r#"update postrider.relay set skipped = replace(skipped::text, 'given_up": true', 'given_up": false')::jsonb"#).await?;
         if gives_up {
             env.execute("alter table events alter occurred_at set default (now() at time zone 'JST-9')")
                 .await?;
