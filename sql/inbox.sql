@@ -82,8 +82,15 @@ create table if not exists postrider.inbox (
     completed_at   timestamptz,
     outcome        text,
     last_error     text,
+    queue          text,                       -- where a completed message came from; see inbox_claim_from
     primary key (consumer, source, message_id)
 );
+
+if exists (select from pg_class c where relnamespace = to_regnamespace('postrider') and relname = 'inbox'
+    and not exists (select from pg_attribute where attrelid = c.oid and attname = 'queue')) then
+    step := 'columns of the table postrider.inbox';
+    alter table postrider.inbox add column if not exists queue text;
+end if;
 
 if not exists (select from pg_class where relnamespace = to_regnamespace('postrider') and relname = 'inbox'
     and (obj_description(oid, 'pg_class') is not null or not pg_has_role(relowner, 'usage'))) then
@@ -302,6 +309,7 @@ declare
     held     record;
     last     bigint;
     baseline boolean := false;
+    origin   text := nullif(current_setting('postrider.queue', true), '');  -- set by inbox_claim_from
 begin
     -- A new message with valid arguments and no sequence number needs one statement. All other cases, including
     -- a conflict here, are decided below.
@@ -315,10 +323,10 @@ begin
         and (inbox_claim.content_sha256 is null
             or inbox_claim.content is null and octet_length(inbox_claim.content_sha256) = 32)
     then
-        insert into postrider.inbox (consumer, source, message_id, content_sha256, status, completed_at)
+        insert into postrider.inbox (consumer, source, message_id, content_sha256, status, completed_at, queue)
             values (inbox_claim.consumer, inbox_claim.source, inbox_claim.message_id,
                     coalesce(inbox_claim.content_sha256, sha256(inbox_claim.content)),
-                    'completed', clock_timestamp())
+                    'completed', clock_timestamp(), origin)
             on conflict do nothing;
         if found then
             return 'process';
@@ -379,14 +387,14 @@ begin
         end if;
         -- Each of the two waits for a concurrent copy, then does nothing if that one has changed the row.
         if held.status is null then
-            insert into postrider.inbox (consumer, source, message_id, content_sha256, status, completed_at)
+            insert into postrider.inbox (consumer, source, message_id, content_sha256, status, completed_at, queue)
                 values (inbox_claim.consumer, inbox_claim.source, inbox_claim.message_id, hash,
-                        'completed', clock_timestamp())
+                        'completed', clock_timestamp(), origin)
                 on conflict do nothing;
         else
             update postrider.inbox i
                 set status = 'completed', completed_at = clock_timestamp(), attempts = i.attempts + 1,
-                    content_sha256 = hash, outcome = null, last_error = null
+                    content_sha256 = hash, outcome = null, last_error = null, queue = origin
                 where i.consumer = inbox_claim.consumer and i.source = inbox_claim.source
                 and i.message_id = inbox_claim.message_id and i.status in ('received', 'failed');
         end if;

@@ -79,7 +79,7 @@ create table if not exists postrider.inbox_deferred (
     key            uuid,                    -- identifies the aggregate; null if the message blocks no other
     rank           bigint not null,         -- with number, the order within the aggregate
     state          text not null check (state in ('retrying', 'blocked', 'stopped')),
-    reason         text,                    -- failed, early, poison, crashed, mismatch or invalid; null before an attempt
+    reason         text,                    -- failed, early, poison, crashed, mismatch, invalid or other_queue; null before an attempt
     last_error     text,
     attempts       integer not null default 0,  -- the failed attempts since it was stored or an operator retried it
     crashes        integer not null default 0,  -- the consecutive attempts that ran alone and did not finish
@@ -96,7 +96,8 @@ create table if not exists postrider.inbox_deferred (
     priority       smallint not null default 3,  -- of a head: see inbox_priority
     credit         integer,                 -- of a head whose aggregate is catching up: see inbox_admit
     taken_at       timestamptz,             -- when the latest attempt began
-    failed_seconds float8 not null default 0    -- how long its failed retries have taken together
+    failed_seconds float8 not null default 0,   -- how long its failed retries have taken together
+    copy_of        text                     -- the other queue that has delivered it too: see inbox_store_copy
 );
 
 if not exists (select from pg_class where relnamespace = to_regnamespace('postrider') and relname = 'inbox_deferred'
@@ -108,13 +109,14 @@ end if;
 
 if exists (select from pg_class c where relnamespace = to_regnamespace('postrider') and relname = 'inbox_deferred'
     and not array(select attname::text from pg_attribute where attrelid = c.oid) @>
-        '{priority, credit, taken_at, failed_seconds}') then
+        '{priority, credit, taken_at, failed_seconds, copy_of}') then
     step := 'columns of the table postrider.inbox_deferred';
     alter table postrider.inbox_deferred
         add column if not exists priority smallint not null default 3,
         add column if not exists credit integer,
         add column if not exists taken_at timestamptz,
-        add column if not exists failed_seconds float8 not null default 0;
+        add column if not exists failed_seconds float8 not null default 0,
+        add column if not exists copy_of text;
 end if;
 
 if not exists (select from pg_class where relnamespace = to_regnamespace('postrider') and relname = 'inbox_deferred_order') then
@@ -230,6 +232,19 @@ if not exists (select from pg_class where relnamespace = to_regnamespace('postri
         'Internal: the queues whose partitions a consumer reads with one handler. See inbox_adopt_partitions.';
 end if;
 
+create table if not exists postrider.inbox_renamed (
+    consumer text not null,
+    old_name text not null,
+    new_name text not null,
+    primary key (consumer, old_name)
+);
+
+if not exists (select from pg_class where relnamespace = to_regnamespace('postrider') and relname = 'inbox_renamed'
+    and (obj_description(oid, 'pg_class') is not null or not pg_has_role(relowner, 'usage'))) then
+    step := 'comment on the table postrider.inbox_renamed';
+    comment on table postrider.inbox_renamed is 'Internal: the earlier names of a consumer''s queues. See inbox_rename_queue.';
+end if;
+
 create or replace function postrider.inbox_limits(consumer text, out messages bigint, out bytes bigint)
 language sql stable security definer set search_path = pg_catalog, pg_temp as $$
     select coalesce(min(l.messages), 1000000), coalesce(min(l.bytes), 4294967296)
@@ -268,8 +283,9 @@ revoke execute on function postrider.inbox_require_read_committed from public;
 create or replace function postrider.inbox_check_failure(reason text, retry_for interval)
 returns void language plpgsql set search_path = pg_catalog, pg_temp as $$
 begin
-    if reason not in ('failed', 'early', 'poison', 'crashed', 'mismatch') then
-        raise exception 'reason must be failed, early, poison, crashed, mismatch or null' using errcode = 'PR004';
+    if reason not in ('failed', 'early', 'poison', 'crashed', 'mismatch', 'redelivered') then
+        raise exception 'reason must be failed, early, poison, crashed, mismatch, redelivered or null'
+            using errcode = 'PR004';
     end if;
     if retry_for is null or retry_for < interval '0' then
         raise exception 'retry_for must not be null or negative' using errcode = 'PR004';
@@ -305,6 +321,45 @@ $$;
 comment on function postrider.inbox_owning_queue is
     'Internal: returns the name under which the messages of a queue are stored.';
 revoke execute on function postrider.inbox_owning_queue from public;
+
+-- A caller that does not know its queue passes an empty name or the source. Such a name differs from no other.
+create or replace function postrider.inbox_queues_differ(consumer text, source text, one text, another text)
+returns boolean language plpgsql set search_path = pg_catalog, pg_temp as $$
+#variable_conflict use_variable
+begin
+    if (one <> another and one not in ('', source) and another not in ('', source)) is not true then
+        return false;
+    end if;
+    return (select count(distinct coalesce(r.new_name, owning.name)) = 2
+        from unnest(array[postrider.inbox_owning_queue(consumer, one), postrider.inbox_owning_queue(consumer, another)])
+            owning (name)
+        left join postrider.inbox_renamed r on r.consumer = consumer and r.old_name = owning.name);
+end
+$$;
+comment on function postrider.inbox_queues_differ is
+    'Internal: says whether two names are known to belong to different queues of a consumer.';
+revoke execute on function postrider.inbox_queues_differ from public;
+
+-- Stop the processes that read the old queue first.
+create or replace function postrider.inbox_rename_queue(consumer text, old_name text, new_name text)
+returns void language plpgsql set search_path = pg_catalog, pg_temp as $$
+#variable_conflict use_variable
+begin
+    perform postrider.inbox_check(consumer, '-', '');
+    if (octet_length(old_name) <= 255 and octet_length(new_name) between 1 and 255 and old_name <> new_name) is not true then
+        raise exception 'old_name and new_name must differ, and have up to 255 bytes' using errcode = 'PR004';
+    end if;
+    delete from postrider.inbox_renamed r where r.consumer = consumer and r.old_name in (old_name, new_name);
+    update postrider.inbox_renamed r set new_name = new_name where r.consumer = consumer and r.new_name = old_name;
+    insert into postrider.inbox_renamed values (consumer, old_name, new_name);
+    update postrider.inbox_deferred d set queue = new_name where d.consumer = consumer and d.queue = old_name;
+    delete from postrider.inbox_deferred d where d.consumer = consumer and d.copy_of is not null
+        and not postrider.inbox_queues_differ(consumer, '', d.queue, d.copy_of);
+end
+$$;
+comment on function postrider.inbox_rename_queue is
+    'For operators: moves deferred messages to a queue''s new name, and makes copies from the two names duplicates.';
+revoke execute on function postrider.inbox_rename_queue from public;
 
 -- A call moves so few messages that no statement timeout is reached. It returns how many it has moved, or null if there was
 -- nothing left to examine or another call is at work.
@@ -379,8 +434,8 @@ begin
     select case count(*) when 1 then 'queue ' else 'queues ' end || string_agg('"' || s.name || '"', ', ') into queues
         from stored s where s.name is not null and postrider.inbox_owning_queue(consumer, s.name) is distinct from own;
     return 'the consumer ' || consumer || ' has deferred messages from the ' || queues || case
-        when queue is null then '. This process has no retry_for, so it does not retry them, and later messages'
-            || ' overtake them. Set retry_for until `postrider inbox list` shows none.'
+        when queue is null then '. This process runs no retries, so they stay there unless another does.'
+            || ' A Processor must call run_due, and a loop before 0.14.0 needs retry_for.'
         else ', but this process retries only those from "' || own || '". If no other process retries them,'
             || ' move them as described under "Renaming a queue" in deferred-messages.md.' end;
 end
@@ -539,10 +594,13 @@ set search_path = pg_catalog, pg_temp set enable_seqscan = off as $$
 declare
     held record;
 begin
-    select i.status, i.content_sha256 into held from postrider.inbox i
+    select i.status, i.content_sha256, i.queue into held from postrider.inbox i
         where i.consumer = message.consumer and i.source = message.source and i.message_id = message.message_id;
     if held.status = 'completed' then
-        return case when held.content_sha256 <> message.content_sha256 then 'mismatch' else 'duplicate' end;
+        return case
+            when held.content_sha256 <> message.content_sha256 then 'mismatch'
+            when postrider.inbox_queues_differ(message.consumer, message.source, message.queue, held.queue) then 'other_queue'
+            else 'duplicate' end;
     end if;
     if message.seq is not null and message.seq <= (select s.last_seq from postrider.inbox_sequence s
         where s.consumer = message.consumer and s.source = message.source and s.aggregate = message.aggregate)
@@ -553,8 +611,63 @@ begin
 end
 $$;
 comment on function postrider.inbox_known is
-    'Internal: says whether a deferred message is a duplicate, a mismatch or stale. It is null if the message is unhandled.';
+    'Internal: says whether a deferred message is a duplicate, a mismatch, stale or a copy from another queue, or else null.';
 revoke execute on function postrider.inbox_known from public;
+
+create or replace function postrider.inbox_handled_from(consumer text, source text, message_id text)
+returns text language plpgsql stable set search_path = pg_catalog, pg_temp set enable_seqscan = off as $$
+#variable_conflict use_variable
+begin
+    return (select i.queue from postrider.inbox i
+        where i.consumer = consumer and i.source = source and i.message_id = message_id);
+end
+$$;
+comment on function postrider.inbox_handled_from is
+    'Internal: returns the queue from which a message was handled, or null if that is unknown.';
+revoke execute on function postrider.inbox_handled_from from public;
+
+-- Two queues have delivered one message to one consumer name. If they have different handlers, skipping the second would
+-- lose its effect. If the queue was renamed, handling it would repeat the effect. The copy therefore waits for an operator.
+--
+-- It is stored under a source of its own, in which a retry can claim it. It is also an aggregate of its own, so that a
+-- decision about one copy releases no other. `other` defaults to the queue from which the message was handled. The
+-- result is the copy's state, or `duplicate` if it has been handled or discarded. The caller has locked the aggregate.
+create or replace function postrider.inbox_store_copy(message postrider.inbox_deferred, other text default null)
+returns text language plpgsql set search_path = pg_catalog, pg_temp
+set enable_seqscan = off set enable_bitmapscan = off set enable_sort = off set jit = off as $$
+#variable_conflict use_variable
+declare
+    state text;
+begin
+    other := coalesce(other, postrider.inbox_handled_from(message.consumer, message.source, message.message_id));
+    message.source := message.source || '@' || message.queue;
+    if octet_length(message.source) > 255 then
+        message.source := '@' || postrider.inbox_key(message.consumer, message.source, null, null);
+    end if;
+    message.seq := null;
+    message.key := postrider.inbox_key(message.consumer, message.source, null, message.message_id);
+    select d.state into state from postrider.inbox_deferred d where d.key = message.key;
+    if found then
+        return state;
+    elsif postrider.inbox_known(message) is not null then
+        return 'duplicate';
+    end if;
+    insert into postrider.inbox_deferred (
+        consumer, queue, source, message_id, aggregate, key, rank, state, reason, copy_of, stopped_at, due_at, priority,
+        bytes, content_sha256, properties, body, last_error)
+    values (
+        message.consumer, message.queue, message.source, message.message_id, message.aggregate, message.key, 0,
+        'stopped', 'other_queue', other, clock_timestamp(), clock_timestamp() + interval '1 second', 2,
+        message.bytes, message.content_sha256, message.properties, message.body,
+        format('the consumer has also received this message from the queue "%s". If each queue needs its own effect, retry'
+            || ' the message, and give each queue its own consumer name. If the queue was renamed, run:'
+            || ' select postrider.inbox_rename_queue(%L, %L, %L)', other, message.consumer, other, message.queue));
+    return 'stopped';
+end
+$$;
+comment on function postrider.inbox_store_copy is
+    'Internal: stores a message as stopped, because the consumer has received it from another queue too.';
+revoke execute on function postrider.inbox_store_copy from public;
 
 -- The function does nothing while a handler has locked the number. The next message is then early, which leads to another
 -- call.
@@ -592,9 +705,10 @@ comment on function postrider.inbox_skip_discarded is
     'Internal: moves an aggregate''s sequence number past the discarded numbers that come next, and says whether it has.';
 revoke execute on function postrider.inbox_skip_discarded from public;
 
--- A mismatch is kept for an operator, and any other message is deleted. If it was the head, the next message becomes the
--- head and is due at once. Unless an operator has discarded the message, the aggregate is then catching up. It starts with
--- a little credit, so that the deliveries of a quiet one never wait. The caller has locked the aggregate.
+-- A mismatch or a copy from another queue is kept for an operator, and any other message is deleted. If it was the head,
+-- the next message becomes the head and is due at once. Unless an operator has discarded the message, the aggregate is then
+-- catching up. It starts with a little credit, so that the deliveries of a quiet one never wait. The caller has locked the
+-- aggregate.
 create or replace function postrider.inbox_remove(message postrider.inbox_deferred, verdict text)
 returns void language plpgsql set search_path = pg_catalog, pg_temp
 set enable_seqscan = off set enable_bitmapscan = off set enable_sort = off set jit = off as $$
@@ -606,6 +720,9 @@ begin
             where d.number = message.number;
     else
         delete from postrider.inbox_deferred d where d.number = message.number;
+    end if;
+    if verdict = 'other_queue' then
+        perform postrider.inbox_store_copy(message);
     end if;
     perform postrider.inbox_skip_discarded(message);
     if message.state <> 'blocked' then
@@ -730,6 +847,56 @@ comment on function postrider.inbox_claim_in_order is
 revoke execute on function postrider.inbox_claim_in_order from public;
 grant execute on function postrider.inbox_claim_in_order to postrider_consumer;
 
+-- The libraries claim with this function. It differs from inbox_claim_in_order in two ways:
+--
+--   * The inbox records the queue. A delivery that was handled from another queue gets the verdict defer instead of
+--     duplicate; see inbox_store_copy.
+--   * A caller that has one worker passes `serial`. Its retries then exclude the deliveries and the retries of all such
+--     callers, because a standby runs retries too. Deliveries do not exclude each other, so replicas stay parallel.
+create or replace function postrider.inbox_claim_from(
+    queue          text,
+    serial         boolean,
+    consumer       text,
+    message_id     text,
+    source         text default '',
+    content        bytea default null,
+    aggregate      text default null,
+    seq            bigint default null,
+    start_at_one   boolean default false,
+    content_sha256 bytea default null,
+    taken          bigint default null
+)
+returns text language plpgsql security definer set search_path = pg_catalog, pg_temp as $$
+#variable_conflict use_variable
+declare
+    verdict text;
+    ignored text;  -- An assignment is cheaper than PERFORM.
+begin
+    if serial and taken is null then
+        ignored := pg_advisory_xact_lock_shared(1886352260, hashtext(consumer || '/' || queue));
+    elsif serial then
+        -- The first lock shows inbox_take that the attempt is running while it waits for the second.
+        perform pg_advisory_xact_lock_shared(1886352247, (taken % 2147483648)::integer);
+        perform pg_advisory_xact_lock(1886352260, hashtext(consumer || '/' || queue));
+    end if;
+    ignored := set_config('postrider.queue', queue, true);
+    verdict := postrider.inbox_claim_in_order(
+        consumer, message_id, source, content, aggregate, seq, start_at_one, content_sha256, taken);
+    ignored := set_config('postrider.queue', '', true);
+    -- For a retry, inbox_settle makes this comparison.
+    if verdict = 'duplicate' and taken is null then
+        if postrider.inbox_queues_differ(consumer, source, queue, postrider.inbox_handled_from(consumer, source, message_id)) then
+            return 'defer';
+        end if;
+    end if;
+    return verdict;
+end
+$$;
+comment on function postrider.inbox_claim_from is
+    'Claims a message like inbox_claim_in_order, records its queue, and can keep retries apart from other attempts.';
+revoke execute on function postrider.inbox_claim_from from public;
+grant execute on function postrider.inbox_claim_from to postrider_consumer;
+
 -- Unlike inbox_start_attempt, this function always allows three crashes, and has one more verdict:
 --   defer  the aggregate has deferred messages: call inbox_defer
 create or replace function postrider.inbox_start_in_order(
@@ -766,6 +933,9 @@ grant execute on function postrider.inbox_start_in_order to postrider_consumer;
 --   crashed   the verdict of inbox_start_in_order was exhausted
 --   mismatch  the verdict was mismatch
 --
+-- The reason `redelivered` stores a message without an attempt, before the broker's delivery limit can drop it. The first
+-- attempt is two seconds later, so that the caller can store its other messages before a handler crashes the process.
+--
 -- The results are:
 --   retrying, blocked, stopped  the message is stored in this state, by this call or by an earlier one
 --   duplicate, stale            as for a claim; nothing was stored
@@ -798,6 +968,7 @@ declare
     known     text;
     last_rank bigint;
     displaced bigint;
+    copy_of   text;
     may_hold  boolean := reason is null and current_setting('postrider.may_hold', true) = 'on';
 begin
     perform postrider.inbox_require_read_committed();
@@ -808,6 +979,7 @@ begin
     end if;
     queue := postrider.inbox_owning_queue(consumer, queue, storing => true);
     message.consumer := consumer;
+    message.queue := queue;
     message.source := source;
     message.message_id := case when octet_length(message_id) between 1 and 255 then message_id end;
     message.aggregate := aggregate;
@@ -829,11 +1001,14 @@ begin
         delete from postrider.inbox i where i.ctid = (select o.ctid from postrider.inbox o
             where o.consumer = consumer and o.source = source and o.message_id = message_id
             and (o.status in ('received', 'failed')) is true for update skip locked);
-        for other in select d.state, d.key, d.content_sha256 from postrider.inbox_deferred d
+        for other in select d.state, d.key, d.content_sha256, d.queue from postrider.inbox_deferred d
             where d.message_id = message_id and d.consumer = consumer and d.source = source
         loop
             if other.content_sha256 = message.content_sha256 then
-                return other.state;
+                if other.key is null or not postrider.inbox_queues_differ(consumer, source, queue, other.queue) then
+                    return other.state;
+                end if;
+                copy_of := other.queue;
             elsif other.key is not null then
                 known := 'mismatch';
             end if;
@@ -842,7 +1017,14 @@ begin
             reason := null;
         end if;
         known := coalesce(postrider.inbox_known(message), known);
-        if known in ('duplicate', 'stale') then
+        if known = 'other_queue' or copy_of is not null and known is distinct from 'duplicate' then
+            if postrider.inbox_is_full(consumer, message.bytes) then
+                return 'full';
+            end if;
+            message.properties := properties;
+            message.body := body;
+            return postrider.inbox_store_copy(message, copy_of);
+        elsif known in ('duplicate', 'stale') then
             return known;
         end if;
     end if;
@@ -872,9 +1054,9 @@ begin
         end if;
         if last_rank is not null and displaced is null then
             message.state := 'blocked';
-        elsif reason is null or reason = 'mismatch' then
+        elsif reason is null or reason in ('mismatch', 'redelivered') then
             message.state := 'retrying';
-            message.due_at := clock_timestamp();
+            message.due_at := clock_timestamp() + case reason when 'redelivered' then interval '2 seconds' else '0' end;
         else
             message := postrider.inbox_after_failure(message, reason, error, retry_for);
         end if;
@@ -910,7 +1092,7 @@ set enable_seqscan = off set enable_bitmapscan = off set enable_sort = off set j
 declare
     known text := postrider.inbox_known(head);
 begin
-    if known in ('duplicate', 'mismatch') or known = 'stale' and head.state = 'stopped' then
+    if known in ('duplicate', 'mismatch', 'other_queue') or known = 'stale' and head.state = 'stopped' then
         perform postrider.inbox_remove(head, known);
         return 'again';
     elsif head.state = 'stopped' then
@@ -1123,7 +1305,7 @@ begin
     known := postrider.inbox_known(message);
     if known is not null then
         perform postrider.inbox_remove(message, known);
-        return case known when 'mismatch' then 'stopped' else 'handled' end;
+        return case when known in ('mismatch', 'other_queue') then 'stopped' else 'handled' end;
     end if;
     if message.running is null or message.takes is distinct from attempt then
         -- The message has been displaced or taken again. The attempt was slow, but it did not crash.
@@ -1224,12 +1406,12 @@ begin
             values (message.consumer, message.source, message.aggregate, 0) on conflict do nothing;
     end if;
     if message.key is not null then
-        insert into postrider.inbox as i (consumer, source, message_id, content_sha256, status, completed_at, outcome)
+        insert into postrider.inbox as i (consumer, source, message_id, content_sha256, status, completed_at, outcome, queue)
             values (message.consumer, message.source, message.message_id, message.content_sha256, 'completed',
-                    clock_timestamp(), 'discarded')
+                    clock_timestamp(), 'discarded', message.queue)
             on conflict (consumer, source, message_id) do update
             set status = 'completed', completed_at = excluded.completed_at, outcome = 'discarded', last_error = null,
-                content_sha256 = excluded.content_sha256
+                content_sha256 = excluded.content_sha256, queue = excluded.queue
             where i.status in ('received', 'failed');
         if not found and postrider.inbox_known(message) = 'duplicate' then
             select case i.outcome when 'discarded' then 'discarded' else 'handled' end into result
@@ -1237,8 +1419,8 @@ begin
                 where i.consumer = message.consumer and i.source = message.source and i.message_id = message.message_id;
         end if;
     end if;
-    perform pg_advisory_xact_lock(1886352246,
-        hashtext(postrider.inbox_key(message.consumer, message.source, message.aggregate, message.message_id)::text));
+    perform pg_advisory_xact_lock(1886352246, hashtext(coalesce(message.key,
+        postrider.inbox_key(message.consumer, message.source, message.aggregate, message.message_id))::text));
     select * into message from postrider.inbox_deferred d where d.number = inbox_discard.number;
     if not found then
         return result;

@@ -119,10 +119,58 @@ async fn a_process_is_warned_of_messages_that_it_does_not_retry() -> Result<()> 
     let (_db, sql) = database("stranded").await?;
     text(&sql, &format!("set role postrider_consumer; {}", defer("a", "'poison', queue => 'old'"))).await?;
     assert_eq!(text(&sql, "select inbox_stranded('c', 'old'); select inbox_stranded('other')").await?, "");
-    for (queue, advice) in [("null", "Set retry_for"), ("'new'", "Renaming a queue")] {
+    for (queue, advice) in [("null", "run_due"), ("'new'", "Renaming a queue")] {
         let warning = text(&sql, &format!("select inbox_stranded('c', {queue})")).await?;
         assert!(warning.contains(r#"the queue "old""#) && warning.contains(advice), "{warning}");
     }
+    Ok(())
+}
+
+fn claim_from(queue: &str, id: &str) -> String {
+    format!("select inbox_claim_from('{queue}', true, 'c', '{id}', content => 'body');")
+}
+
+const COPIES: &str =
+    "select concat_ws(':', message_id, queue, state, reason) from inbox_deferred order by number;";
+
+#[tokio::test]
+async fn a_copy_from_another_queue_waits_for_an_operator() -> Result<()> {
+    let (_db, sql) = database("copies").await?;
+    let deliver = |id: &str| claim_from("b", id) + &defer(id, "queue => 'b', aggregate => 'x'");
+    let first =
+        [claim_from("a", "1"), claim_from("a", "2"), claim_from("a", "1"), claim_from("", "1")].concat();
+    assert_eq!(text(&sql, &first).await?, "process process duplicate duplicate");
+    let copies = [deliver("1"), deliver("1"), deliver("2")].concat();
+    assert_eq!(text(&sql, &copies).await?, "defer stopped defer stopped defer stopped");
+
+    // Discarding one copy must not release the next one of its aggregate.
+    text(&sql, "select inbox_discard(number) from inbox_deferred where message_id = '1'").await?;
+    assert_eq!(text(&sql, COPIES).await?, "2:b:stopped:other_queue");
+    let retry = "select inbox_retry(number) from inbox_deferred;
+        select inbox_claim_from('b', true, 'c', message_id, source, body, taken => number) from inbox_take('c', 'b');
+        select inbox_settle(number, takes, '1 day') from inbox_deferred";
+    assert_eq!(text(&sql, retry).await?, "retrying process handled");
+    assert_eq!(text(&sql, &(deliver("1") + &deliver("2"))).await?, "defer duplicate defer duplicate");
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_deferred_message_does_not_absorb_its_copy_from_another_queue() -> Result<()> {
+    let (_db, sql) = database("deferred copies").await?;
+    let both = defer("1", "'poison', queue => 'a'") + &defer("1", "queue => 'b'");
+    assert_eq!(text(&sql, &both).await?, "stopped stopped");
+    // The second message is handled from one queue while it is stored from the other.
+    let race = "select inbox_claim_from('a', false, 'c', '2', content => 'body', taken => 0);
+        select inbox_settle(number, 0, '1 day') from inbox_deferred where message_id = '2'";
+    assert_eq!(text(&sql, &(defer("2", "'failed', queue => 'b'") + race)).await?, "retrying process stopped");
+    let expected = "1:a:stopped:poison 1:b:stopped:other_queue 2:b:stopped:other_queue";
+    assert_eq!(text(&sql, COPIES).await?, expected);
+
+    text(&sql, "select inbox_rename_queue('c', 'a', 'b')").await?;
+    assert_eq!(text(&sql, COPIES).await?, "1:b:stopped:poison");
+    text(&sql, "select inbox_rename_queue('c', 'b', 'c'); select inbox_adopt_partitions('c', 'c')").await?;
+    let copies = [claim_from("c", "2"), claim_from("c.3", "2"), claim_from("d", "2")].concat();
+    assert_eq!(text(&sql, &copies).await?, "duplicate duplicate defer");
     Ok(())
 }
 
