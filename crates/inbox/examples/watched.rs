@@ -1,8 +1,7 @@
-//! A consumer with a Prometheus endpoint: `watched DATABASE_URL BROKER_URL QUEUE LISTEN [--park]`.
+//! A consumer with a Prometheus endpoint: `watched DATABASE_URL BROKER_URL QUEUE LISTEN`.
 //!
 //! To export the `postrider_inbox_*` metrics, install a `metrics` recorder before creating the consumer.
-//! Events of type `bad` always fail. They are deferred, or parked with `--park`. The program exits when its standard
-//! input is closed.
+//! Events of type `bad` always fail. They are deferred. The program exits when its standard input is closed.
 
 use std::io::Read as _;
 use std::time::Duration;
@@ -32,20 +31,16 @@ impl Handle for Report {
 
 #[tokio::main]
 async fn main() -> Result<()> {
-    let mut arguments: Vec<String> = std::env::args().skip(1).collect();
-    let parks = arguments.pop_if(|last| last == "--park").is_some();
+    let arguments: Vec<String> = std::env::args().skip(1).collect();
     let [database, broker, queue, listen] = arguments.as_slice() else {
-        anyhow::bail!("usage: watched DATABASE_URL BROKER_URL QUEUE LISTEN [--park]");
+        anyhow::bail!("usage: watched DATABASE_URL BROKER_URL QUEUE LISTEN");
     };
     let recorder = PrometheusBuilder::new().set_buckets(&[0.01, 0.1, 1.0, 10.0])?.build_recorder();
     let exporter = recorder.handle();
     metrics::set_global_recorder(recorder).context("install the recorder")?;
 
     let urls = Urls { broker: broker.clone(), database: database.clone() };
-    let mut consumer = Consumer::new(Settings::new(queue), Inbox::new("report"), urls, Report);
-    if !parks {
-        consumer = consumer.retry_for(Duration::from_secs(3 * 24 * 3600));
-    }
+    let consumer = Consumer::new(Settings::new(queue), Inbox::new("report"), urls, Report);
     let listener = TcpListener::bind(listen).await.with_context(|| format!("listen on {listen}"))?;
     let (stop, stopped) = oneshot::channel();
     std::thread::spawn(move || {

@@ -2,16 +2,10 @@
 //!
 //! Each message is claimed, handled and committed in one transaction. Messages of one aggregate
 //! (`aggregate_type`, `aggregate_id`) are handled in delivery order, and different aggregates concurrently. A
-//! failed message is retried in this process rather than requeued, and its attempts are counted in the
-//! database so that they survive a restart. A message that cannot be handled is *parked*: published to a
-//! queue for an operator to inspect.
+//! message that fails is *deferred*: it is stored in the database and retried from there, and later messages of its
+//! aggregate stay behind it.
 //!
-//! With [`Consumer::retry_for`], a failed message is *deferred* instead: it is stored in the database and retried from
-//! there, and later messages of its aggregate stay behind it.
-//!
-//! A message is acknowledged only after its transaction has committed, its parked copy is confirmed, or it is stored.
-//!
-//! Disable the log target `lapin::returned_messages`, because lapin logs message bodies there.
+//! A message is acknowledged only after its transaction has committed, or it is stored.
 
 // Each folder imports only those above it, and the shared types in this one. A type has all its methods in one folder,
 // and receives the other parts that it needs from `assembly`.
@@ -22,7 +16,7 @@
 // | `database` | The drivers and their connections |
 // | `watchdog` | Loans, transactions and heartbeats |
 // | `handling` | Attempts, the policy, the scheduler and the stores |
-// | `broker` | The intake, its sessions and parking |
+// | `broker` | The intake and its sessions |
 mod assembly;
 mod broker;
 pub(crate) mod database;
@@ -54,7 +48,7 @@ pub use database::connect::{Connect, Database};
 pub use database::driver::sqlx::HandleSqlx;
 pub use errors::BoxError;
 pub use event::Event;
-pub use handle::{Gap, GapAnswer, Handle};
+pub use handle::Handle;
 pub use handle_error::HandleError;
 pub use handling::backoff::Retry;
 pub use outcome::Outcome;
@@ -69,7 +63,6 @@ use broker::queue::ConnectBroker;
 use database::driver::Driver;
 use database::driver::postgres::PostgresDriver;
 use errors::Panic;
-use handling::policy::Policy;
 use handling::scheduler::Batches;
 use stop::Stop;
 
@@ -90,26 +83,19 @@ const SHORTEST_HOLD: Duration = Duration::from_secs(1);
 pub struct Settings {
     /// The queue to consume, which must exist. With [`Consumer::partitions`], it is the name that they share.
     pub queue: String,
-    /// The exchange to which parked messages are published. Default: the default exchange (an empty name).
-    pub parking_exchange: String,
-    /// The routing key of parked messages, for which a queue must be bound. Default: `<queue>.parked`.
-    pub parking_key: String,
     /// The maximum number of unacknowledged messages, including those waiting for a retry. Default: 64.
     pub prefetch: u16,
-    /// The number of messages handled concurrently, each on its own database connection. With
-    /// [`Consumer::retry_for`], as many deferred messages can be retried beside them. Default: 8.
+    /// The number of messages handled concurrently, each on its own database connection. As many deferred messages can
+    /// be retried beside them. With one worker, a retry runs beside no other call. Default: 8.
     pub workers: usize,
-    /// The number of failed attempts after which a message is parked. Default: 8.
+    /// With one worker, the number of attempts at a message without an aggregate before it is deferred. The next such
+    /// message waits meanwhile. Default: 8.
     pub attempts: u32,
-    /// The backoff between attempts. Default: [`Retry::default`].
+    /// The backoff between those attempts, and during an outage. Default: [`Retry::default`].
     pub retry: Retry,
     /// Whether to handle a message only after all lower `aggregate_seq` numbers of its aggregate. Messages
     /// without an aggregate or a number are not checked. Default: false.
-    ///
-    /// A parked message leaves a gap for its successors, even if it is the first message seen of its aggregate.
     pub check_sequence: bool,
-    /// How long a message waits for missing predecessors before [`Handle::gap`] is called. Default: 30 s.
-    pub early_wait: Duration,
     /// How long the handler may take for one message. A commit is never cancelled. Default: 60 s.
     pub handle_limit: Duration,
     /// How long a message may wait unacknowledged. The consumer then finishes running handlers and
@@ -123,23 +109,24 @@ pub struct Settings {
 }
 
 impl Settings {
-    /// Returns the default settings for `queue`, which park messages in `<queue>.parked`.
+    /// Returns the default settings for `queue`.
     pub fn new(queue: impl Into<String>) -> Self {
-        let queue = queue.into();
         Self {
-            parking_exchange: String::new(),
-            parking_key: format!("{queue}.parked"),
-            queue,
+            queue: queue.into(),
             prefetch: 64,
             workers: 8,
             attempts: 8,
             retry: Retry::default(),
             check_sequence: false,
-            early_wait: Duration::from_secs(30),
             handle_limit: Duration::from_secs(60),
             hold_limit: Duration::from_secs(15 * 60),
             drain_limit: Duration::from_secs(10),
         }
+    }
+
+    /// Whether the handler must never run beside itself.
+    fn is_serial(&self) -> bool {
+        self.workers == 1
     }
 
     /// Clamps values that would stall the consumer, cause a busy loop or overflow a clock.
@@ -149,7 +136,6 @@ impl Settings {
             prefetch: self.prefetch.max(1),
             workers: self.workers.max(1),
             retry: Retry { first: bounded(self.retry.first), max: bounded(self.retry.max), ..self.retry },
-            early_wait: bounded(self.early_wait),
             handle_limit: bounded(self.handle_limit),
             hold_limit: bounded(self.hold_limit).max(SHORTEST_HOLD),
             drain_limit: bounded(self.drain_limit),
@@ -162,8 +148,6 @@ impl Settings {
 ///
 #[cfg_attr(feature = "all-tests", doc = "```")]
 #[cfg_attr(not(feature = "all-tests"), doc = "```no_run")]
-/// use std::time::Duration;
-///
 /// use postrider_inbox::Inbox;
 /// use postrider_inbox::consumer::{Consumer, Event, Handle, HandleError, Settings, Urls};
 /// use tokio_postgres::Transaction;
@@ -182,10 +166,7 @@ impl Settings {
 ///
 /// /// Consumes until `stop` completes, for example on `tokio::signal::ctrl_c()`.
 /// async fn consume(urls: Urls, stop: impl Future<Output = ()>) {
-///     Consumer::new(Settings::new("reports"), Inbox::new("report-worker"), urls, Report)
-///         .retry_for(Duration::from_secs(3 * 24 * 3600))
-///         .run(stop)
-///         .await;
+///     Consumer::new(Settings::new("reports"), Inbox::new("report-worker"), urls, Report).run(stop).await;
 /// }
 /// # #[tokio::main]
 /// # async fn main() -> anyhow::Result<()> {
@@ -234,8 +215,8 @@ impl<H: HandleSqlx> Consumer<sqlx::PgPool, H> {
     /// of [`Urls::broker`].
     ///
     /// The consumer borrows a connection for each attempt, and changes no setting of the pool or of a session. It needs
-    /// up to `workers + 1` connections, or `2 * workers + 1` with [`retry_for`](Self::retry_for). If a connection goes
-    /// silent or leads to a standby, the consumer closes it and the pool's idle ones.
+    /// up to `2 * workers + 1` connections. If a connection goes silent or leads to a standby, the consumer closes it and
+    /// the pool's idle ones.
     pub fn with_pool(
         settings: Settings,
         inbox: Inbox,
@@ -254,8 +235,8 @@ impl<H: database::driver::sqlx_0_9::HandleSqlx> Consumer<sqlx_0_9::PgPool, H> {
     /// of [`Urls::broker`].
     ///
     /// The consumer borrows a connection for each attempt, and changes no setting of the pool or of a session. It needs
-    /// up to `workers + 1` connections, or `2 * workers + 1` with [`retry_for`](Self::retry_for). If a connection goes
-    /// silent or leads to a standby, the consumer closes it and the pool's idle ones.
+    /// up to `2 * workers + 1` connections. If a connection goes silent or leads to a standby, the consumer closes it and
+    /// the pool's idle ones.
     pub fn with_pool_0_9(
         settings: Settings,
         inbox: Inbox,
@@ -297,23 +278,19 @@ impl<C, H> Consumer<C, H> {
         self
     }
 
-    /// Keeps each aggregate in order while its handler fails, and retries a failed message for `duration`.
+    /// Sets for how long a failed message is retried. Default: three days.
     ///
     /// A message that fails or is early is stored in the database and then acknowledged. Later messages of its
     /// aggregate are stored behind it, and other aggregates continue. The pauses between its attempts grow from about
     /// a second to a few minutes. After `duration`, a poison error or repeated crashes, it is stopped until an operator
     /// retries or discards it. With a zero duration, the first failure stops it.
-    ///
-    /// Nothing is parked, so [`Settings::attempts`], [`Settings::early_wait`] and [`Handle::gap`] are not used. All
-    /// processes of a consumer need this option, because one without it would overtake the stored messages.
     #[must_use]
     pub fn retry_for(mut self, duration: Duration) -> Self {
-        self.0.decider.policy = Policy::Deferring { retry_for: duration.min(LONGEST) };
+        self.0.retry_for = duration.min(LONGEST);
         self
     }
 
     /// Consumes the queues `<queue>.0` to `<queue>.<count - 1>`, which `postrider queue declare --partitions` creates.
-    /// This requires [`retry_for`](Self::retry_for).
     ///
     /// Every replica subscribes to all partitions, and RabbitMQ 4 spreads them over the replicas. They share the
     /// workers and [`Settings::prefetch`], of which each gets at least 4. If another number of partitions was declared,
@@ -340,7 +317,7 @@ impl<C, H> Consumer<C, H> {
         self
     }
 
-    /// Calls `listener` when a message has been handled, skipped, parked or deferred, and after each failure that will
+    /// Calls `listener` when a message has been handled, skipped, deferred or stopped, and after each failure that will
     /// be retried. It receives the duration of the attempt from claim to commit, or the message's share of its batch.
     /// Several workers can call it at once, and it must not block.
     #[must_use]
@@ -367,23 +344,13 @@ impl<C, H> Consumer<C, H> {
     /// the rest.
     ///
     /// Dropping the future cancels the running handlers instead. The broker redelivers their messages in order.
-    ///
-    /// # Panics
-    ///
-    /// At once, if [`partitions`](Self::partitions) is set without [`retry_for`](Self::retry_for).
     pub async fn run(self, stop: impl Future<Output = ()>) {
-        assert!(
-            self.0.partitions.is_none() || self.0.decider.policy.defers(),
-            "partitions requires retry_for, which keeps an aggregate in order when its partition moves"
-        );
         let shutdown = Shutdown { health: self.health(), stop: Stop::new() };
         let Loops { connections, heartbeats, dispatcher, intake } = self.0.build(&shutdown.stop);
         let mut watchdog = JoinSet::new();
         watchdog.spawn(async move { tokio::join!(connections.watchdog.run(), heartbeats.run()) });
         let mut retries = JoinSet::new();
-        if let Some(dispatcher) = dispatcher {
-            retries.spawn(dispatcher.run());
-        }
+        retries.spawn(dispatcher.run());
         let stop = async {
             stop.await;
             shutdown.begin();

@@ -25,11 +25,11 @@ pub enum Verdict {
     Process,
     /// The message was already handled. Acknowledge it.
     Duplicate,
-    /// The same id was completed with other content: park it and raise an alarm. Nothing was written.
+    /// The same id was completed with other content: set it aside and raise an alarm. Nothing was written.
     Mismatch,
     /// The sequence number is not above the aggregate's last handled one. Acknowledge the message.
     Stale,
-    /// Earlier sequence numbers are missing. Wait, resynchronise or park the message. Nothing was written.
+    /// Earlier sequence numbers are missing. Wait, resynchronise or set the message aside. Nothing was written.
     Early,
 }
 

@@ -26,12 +26,10 @@
 //! The broker can deliver a message several times. A [`consumer::Consumer`] records each message in the *inbox*, a table
 //! in your database, in the same transaction as the handler's work. The work therefore takes effect once.
 //!
-//! With [`retry_for`](consumer::Consumer::retry_for), a message that fails is stored and retried. Later messages of its
+//! A message that fails is stored in the database, and retried for three days. Later messages of its
 //! aggregate wait behind it, and all others continue.
 //!
 //! ```
-//! use std::time::Duration;
-//!
 //! use postrider_inbox::Inbox;
 //! use postrider_inbox::consumer::{Consumer, Event, Handle, HandleError, Settings, Urls};
 //! use tokio_postgres::Transaction;
@@ -56,7 +54,6 @@
 //!
 //! async fn consume(urls: Urls) {
 //!     Consumer::new(Settings::new("reports"), Inbox::new("report-worker"), urls, Revenue)
-//!         .retry_for(Duration::from_secs(3 * 24 * 3600))
 //!         .run(async { drop(tokio::signal::ctrl_c().await) })
 //!         .await;
 //! }
@@ -87,7 +84,7 @@
 //! use postrider_inbox::{Inbox, Message, Verdict};
 //!
 //! # async fn acknowledge() {}
-//! # async fn park() {}
+//! # async fn dead_letter() {}
 //! # async fn consume(client: &mut tokio_postgres::Client, body: &[u8]) -> anyhow::Result<()> {
 //! let inbox = Inbox::new("report-worker");
 //! let transaction = client.transaction().await?;
@@ -98,7 +95,7 @@
 //!         acknowledge().await;
 //!     }
 //!     Verdict::Duplicate | Verdict::Stale => acknowledge().await,
-//!     Verdict::Mismatch | Verdict::Early => park().await,
+//!     Verdict::Mismatch | Verdict::Early => dead_letter().await,
 //! }
 //! # Ok(())
 //! # }

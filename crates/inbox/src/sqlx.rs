@@ -5,7 +5,7 @@
 //! use postrider_inbox::{Inbox, Message, Verdict};
 //!
 //! # async fn acknowledge() {}
-//! # async fn park() {}
+//! # async fn dead_letter() {}
 //! # async fn consume(pool: &sqlx::PgPool, body: &[u8]) -> anyhow::Result<()> {
 //! let inbox = Inbox::new("report-worker");
 //! let mut transaction = pool.begin().await?;
@@ -18,7 +18,7 @@
 //!         acknowledge().await;
 //!     }
 //!     Verdict::Duplicate | Verdict::Stale => acknowledge().await,
-//!     Verdict::Mismatch | Verdict::Early => park().await,
+//!     Verdict::Mismatch | Verdict::Early => dead_letter().await,
 //! }
 //! # Ok(())
 //! # }

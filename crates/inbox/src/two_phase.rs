@@ -19,7 +19,7 @@ pub enum Begun {
     Process(Fence),
     /// The message was already handled. Acknowledge it.
     Duplicate,
-    /// The same id came with other content: park it and raise an alarm. Nothing was written.
+    /// The same id came with other content: set it aside and raise an alarm. Nothing was written.
     Mismatch,
     /// Another worker holds the lease. Try again later.
     InProgress,
@@ -70,7 +70,7 @@ impl Fence {
 ///     },
 ///     Begun::Duplicate => {}
 ///     Begun::InProgress => { /* wait, then ask again */ }
-///     Begun::Mismatch => { /* park */ }
+///     Begun::Mismatch => { /* dead-letter it */ }
 /// }
 /// # Ok(())
 /// # }

@@ -55,7 +55,6 @@ async fn run(messages: u32, seed: u64) -> Result<()> {
     sql.batch_execute(LEDGER).await.context("create the ledger")?;
     let url = pair.rabbitmq.guest_url();
     let queue = Queue::declare(&url, QUEUE, QueueKind::Quorum, &[]).await?;
-    let parked = Queue::declare(&url, &format!("{QUEUE}.parked"), QueueKind::Classic, &[]).await?;
     let mut random = fastrand::Rng::with_seed(seed);
     let deliveries = deliveries(&mut random, messages);
     for some in deliveries.chunks(PUBLISHED_AT_ONCE) {
@@ -72,7 +71,6 @@ async fn run(messages: u32, seed: u64) -> Result<()> {
         member.stop().await?;
     }
     ensure!(queue.left().await? == 0, "some messages were not acknowledged");
-    ensure!(parked.left().await? == 0, "some messages were parked");
     crowd.verify(messages).await?;
     #[expect(clippy::cast_precision_loss, reason = "the count is far below 2^53")]
     let rate = deliveries.len() as f64 / took.as_secs_f64();
@@ -84,7 +82,7 @@ async fn run(messages: u32, seed: u64) -> Result<()> {
         crowd.killed,
         crowd.crashes
     );
-    println!("the ledger adds up; no deadlock, no serialization failure, nothing parked");
+    println!("the ledger adds up; no deadlock, no serialization failure");
     Ok(())
 }
 

@@ -25,10 +25,8 @@ use super::handling::batch::Batcher;
 use super::handling::claim::Claims;
 use super::handling::decider::Decider;
 use super::handling::deferred::{Deferrals, Dispatcher, Retries, Startup, Taker};
-use super::handling::gap::Gaps;
 use super::handling::gate::Gate;
 use super::handling::liveness::Liveness;
-use super::handling::policy::Policy;
 use super::handling::reporter::Reporter;
 use super::handling::runner::Runner;
 use super::handling::scheduler::Batches;
@@ -40,11 +38,15 @@ use super::watchdog::connections::Connections;
 use super::watchdog::heartbeats::Heartbeats;
 use crate::inbox::Inbox;
 
+/// This outlasts a weekend.
+const RETRY_FOR: Duration = Duration::from_secs(3 * 24 * 3600);
+
 /// A consumer that has not started, so that its options can still be changed.
 pub(super) struct Builder {
     settings: Arc<Settings>,
     inbox: Inbox,
     connect_broker: ConnectBroker,
+    pub(super) retry_for: Duration,
     pub(super) batches: Batches,
     pub(super) partitions: Option<Partitions>,
     pub(super) connections: Connections,
@@ -58,8 +60,7 @@ pub(super) struct Loops {
     /// Their watchdog has a loop of its own.
     pub(super) connections: Arc<Connections>,
     pub(super) heartbeats: Arc<Heartbeats>,
-    /// This is `None` without `retry_for`.
-    pub(super) dispatcher: Option<Dispatcher>,
+    pub(super) dispatcher: Dispatcher,
     pub(super) intake: Intake,
 }
 
@@ -76,7 +77,8 @@ impl Builder {
         let health = Health::new(Arc::clone(&metrics));
         Self {
             connections: Connections::new(driver, settings.workers, health.clone()),
-            decider: Decider::new(&settings, Policy::Parking, Reporter::new(Arc::clone(&metrics))),
+            decider: Decider::new(&settings, Reporter::new(Arc::clone(&metrics))),
+            retry_for: RETRY_FOR,
             batches: Batches { size: 1, wait: Duration::ZERO },
             partitions: None,
             settings,
@@ -93,6 +95,7 @@ impl Builder {
             settings,
             inbox,
             connect_broker,
+            retry_for,
             batches,
             partitions,
             connections,
@@ -100,30 +103,23 @@ impl Builder {
             metrics,
             health,
         } = self;
-        let (policy, defers) = (decider.policy, decider.policy.defers());
 
         let connections = Arc::new(connections);
         let heartbeats = Arc::new(Heartbeats::new(&connections));
 
         let (decider, gate) = (Arc::new(decider), Gate::default());
-        let claims = Arc::new(Claims::new(&settings, &inbox, &connections, &health, defers));
-        let liveness = Arc::new(Liveness::new(&settings, &inbox, &connections, &health, stop));
+        let claims = Arc::new(Claims::new(&settings, &inbox, &connections, &health));
+        let liveness = Arc::new(Liveness::new(&inbox, &connections, stop));
         let attempts =
             Arc::new(Attempts::new(&settings, &inbox, &connections, &claims, &liveness, &gate, &metrics));
-        let deferrals = match policy {
-            Policy::Parking => None,
-            Policy::Deferring { retry_for } => Some(Deferrals::new(&settings, &inbox, &claims, retry_for)),
-        };
-        let store = Arc::new(Store::new(&inbox, &connections, &claims, &liveness, deferrals));
+        let deferrals = Deferrals::new(&settings, &inbox, &claims, retry_for);
+        let store = Arc::new(Store::new(&connections, &liveness, deferrals));
         let batcher = Batcher::new(&settings, &connections, &claims, &gate, &attempts, &decider);
-        let gaps = Gaps::new(&settings, &inbox, &connections, &decider);
-        let runner = Arc::new(Runner::new(&settings, &inbox, &attempts, &store, &decider, batcher, gaps));
-        let startup = Startup::new(&settings, &inbox, &connections, defers);
-        let dispatcher = defers.then(|| {
-            let taker = Taker::new(&settings, &inbox, &connections, &heartbeats);
-            let retries = Retries::new(&settings, &attempts, &store, &decider, &health, &metrics, stop);
-            Dispatcher::new(&settings, taker, retries, &gate, &health, stop)
-        });
+        let runner = Arc::new(Runner::new(&attempts, &store, &decider, batcher));
+        let startup = Startup::new(&settings, &inbox, &connections);
+        let taker = Taker::new(&settings, &inbox, &connections, &heartbeats);
+        let retries = Retries::new(&settings, &attempts, &store, &decider, &health, &metrics, stop);
+        let dispatcher = Dispatcher::new(&settings, taker, retries, &gate, &health, stop);
 
         let intake = Intake {
             queue: Queue::new(&settings, connect_broker, partitions),
@@ -132,7 +128,6 @@ impl Builder {
             stop: stop.clone(),
             settings,
             batches,
-            defers,
             runner,
             liveness,
             health,

@@ -6,10 +6,8 @@
 mod acknowledgements;
 mod backlog;
 mod handover;
-mod idle_probe;
 pub(super) mod intake;
 mod link;
-mod parking;
 pub(super) mod partitions;
 pub(super) mod queue;
 pub(super) mod readiness;

@@ -1,7 +1,6 @@
 //! Runs the table of decisions that all libraries share. It needs no server.
 
 use std::sync::{Arc, mpsc};
-use std::time::{Duration, UNIX_EPOCH};
 
 use metrics_exporter_prometheus::PrometheusBuilder;
 use serde_json::{Value, json};
@@ -15,7 +14,7 @@ use super::handling::job::{Job, Taken};
 use super::handling::result::StepResult;
 use super::handling::step::Action;
 use super::{Consumer, Event, Handle, HandleError, NotReady, Outcome, Settings, Urls};
-use crate::inbox::{Failed, Inbox};
+use crate::inbox::Inbox;
 
 struct Unused;
 
@@ -48,10 +47,11 @@ fn observe(case: &Value, mode: &Value) -> Value {
     let consumer =
         metrics::with_local_recorder(&recorder, || Consumer::new(settings, Inbox::new("c"), urls, Unused))
             .on_outcome(move |_, outcome, _| report.send(outcome.as_str()).expect("the test is running"));
-    let Consumer(shared, _) = if mode == "parking" { consumer } else { consumer.retry_for(Duration::MAX) };
+    let Consumer(shared, _) = consumer;
     let event = Event::new("", "", false, lapin::BasicProperties::default(), Vec::new());
     let taken = Taken { attempt: case["retry"].as_i64().unwrap_or(1), ..Taken::default() };
     let mut job = Job::new(Arc::new(event), (mode == "retry").then_some(taken), Instant::now());
+    job.history.in_place = case["in_place"] == true;
     for _ in 0..case["times"].as_u64().unwrap_or(1) {
         for kind in case["history"].as_array().expect("a list of results") {
             shared.decide(&mut job, &result(kind, case));
@@ -74,9 +74,8 @@ fn observe(case: &Value, mode: &Value) -> Value {
     counted.sort_unstable();
     let (step, reason) = match &job.step.action {
         Action::Acknowledge => ("acknowledge", None),
-        Action::Wait | Action::WaitForPredecessor => ("wait", None),
+        Action::Wait => ("wait", None),
         Action::Store(failure) => ("store", failure.as_ref().map(|failure| failure.cause.reason())),
-        Action::Park(rejection) => ("park", Some(rejection.reason.outcome().as_str())),
     };
     let mut observed = json!({
         "step": step,
@@ -95,27 +94,24 @@ fn observe(case: &Value, mode: &Value) -> Value {
 
 fn result(kind: &Value, case: &Value) -> StepResult {
     let (error, is_unique_violation) = ("out of stock".to_owned(), case["sqlstate"] == "23505");
-    let attempts = serde_json::from_value(case["attempts"].clone()).unwrap_or(0);
-    let counted = Failed { attempts, first_at: UNIX_EPOCH };
     match kind.as_str().expect("the name of a result") {
         "process" => StepResult::Settled(Outcome::Process),
         "duplicate" => StepResult::Settled(Outcome::Duplicate),
         "stale" => StepResult::Settled(Outcome::Stale),
         "early" => StepResult::Early,
-        "gap" => StepResult::Gap(error),
         "mismatch" => StepResult::Mismatch,
         "invalid" => StepResult::Invalid(error),
         "bad_property" => StepResult::BadProperty(error),
         "behind" => StepResult::Behind,
+        "worn" => StepResult::Worn,
         "suspect" => StepResult::Suspect,
-        "crashed" => StepResult::Crashed(error, counted),
+        "crashed" => StepResult::Crashed(error),
         "failed" => StepResult::Failed { error, is_unique_violation },
         "poison" => StepResult::Poison { error, is_unique_violation },
         "conflict" => StepResult::Conflict(error),
         "lost" => StepResult::Lost(error),
         "timed_out" => StepResult::TimedOut(error),
         "interrupted" => StepResult::Interrupted,
-        "counted" => StepResult::Counted(counted),
         "handled" => StepResult::Handled,
         "retrying" => StepResult::Retrying,
         "blocked" => StepResult::Blocked,
@@ -123,8 +119,6 @@ fn result(kind: &Value, case: &Value) -> StepResult {
         "full" => StepResult::Full,
         "hold" => StepResult::Hold,
         "locked" => StepResult::Locked(error),
-        "parked" => StepResult::Parked,
-        "unparkable" => StepResult::Unparkable(error),
         "contended" => StepResult::Contended,
         "crowded" => StepResult::Crowded(error),
         "outage" => StepResult::Outage(error),

@@ -15,7 +15,7 @@ use crate::outbox::NewEvent;
 /// The default is an empty message, from which a test can build its own.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Event {
-    /// The event's id. A message without one cannot be deduplicated and is parked or stopped.
+    /// The event's id. A message without one cannot be deduplicated and is stopped.
     pub message_id: String,
     /// The event's type; empty if the message has none.
     pub event_type: String,
@@ -106,6 +106,12 @@ impl Event {
     pub(super) fn aggregate(&self) -> Option<String> {
         let kind = self.aggregate_type.as_deref()?.replace('\\', "\\\\").replace('/', "\\/");
         Some(format!("{kind}/{}", self.aggregate_id.as_deref()?))
+    }
+
+    /// How often a quorum queue has delivered the message before.
+    pub(super) fn delivery_count(&self) -> i64 {
+        let headers = self.properties.headers().as_ref();
+        headers.and_then(|headers| integer(headers.inner().get("x-delivery-count")?)).unwrap_or(0)
     }
 
     /// Whether the `aggregate_seq` header is present but not an integer.

@@ -38,14 +38,6 @@ pub trait Handle: Send + Sync + 'static {
     fn span(&self, event: &Event) -> Span {
         default_span(event)
     }
-
-    /// Decides what to do when earlier messages of an aggregate have not arrived in time. The default is
-    /// [`GapAnswer::Park`]. It is not called with [`retry_for`](super::Consumer::retry_for), which defers early
-    /// messages.
-    fn gap(&self, gap: &Gap) -> impl Future<Output = GapAnswer> + Send {
-        let _ = gap;
-        std::future::ready(GapAnswer::Park)
-    }
 }
 
 impl<H: Handle> Handle for Arc<H> {
@@ -59,10 +51,6 @@ impl<H: Handle> Handle for Arc<H> {
 
     fn span(&self, event: &Event) -> Span {
         H::span(self, event)
-    }
-
-    fn gap(&self, gap: &Gap) -> impl Future<Output = GapAnswer> + Send {
-        H::gap(self, gap)
     }
 }
 
@@ -86,22 +74,4 @@ pub(super) fn default_span(event: &Event) -> Span {
         messaging.rabbitmq.destination.routing_key = event.routing_key,
         "error.type" = Empty,
     )
-}
-
-/// A gap in an aggregate's sequence numbers.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Gap {
-    /// The aggregate, `type/id`.
-    pub aggregate: String,
-    /// The sequence numbers waiting after the gap, in ascending order.
-    pub waiting: Vec<i64>,
-}
-
-/// What to do about a gap.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum GapAnswer {
-    /// Park the waiting messages in order.
-    Park,
-    /// Skip the gap and handle the waiting messages. Missing messages are stale if they arrive later.
-    Resynchronise,
 }

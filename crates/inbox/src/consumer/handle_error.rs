@@ -9,12 +9,10 @@ use crate::outbox::OutboxError;
 /// error with [`transient`](Self::transient) or [`poison`](Self::poison).
 #[derive(Debug, thiserror::Error)]
 pub enum HandleError {
-    /// A temporary failure. The message gets up to [`Settings::attempts`](super::Settings) attempts, or is
-    /// retried for [`retry_for`](super::Consumer::retry_for).
+    /// A temporary failure. The message is retried for [`retry_for`](super::Consumer::retry_for).
     #[error("{0}")]
     Transient(#[source] BoxError),
-    /// A permanent failure. The message is parked immediately, or stopped with
-    /// [`retry_for`](super::Consumer::retry_for).
+    /// A permanent failure. The message stops at once, and waits for an operator.
     #[error("{0}")]
     Poison(#[source] BoxError),
 }

@@ -12,21 +12,11 @@ pub enum Outcome {
     Duplicate,
     /// The aggregate was already past the message's sequence number.
     Stale,
-    /// The handler failed and will be called again. With `retry_for`, an early message also has this outcome.
+    /// The handler failed and will be called again. An early message also has this outcome.
     Retry,
-    /// The message was parked because no attempt can succeed.
-    Poison,
-    /// The message was parked after its last attempt.
-    Exhausted,
-    /// The message was parked because its id was handled with other content.
-    Mismatch,
-    /// The message was parked because its predecessors did not arrive.
-    Early,
-    /// The message was parked because a property is not UTF-8 or a header is nested too deeply.
-    BadProperty,
-    /// With `retry_for`: the message was stored without having failed, or waits behind another of its aggregate.
+    /// The message was stored without having failed, or waits behind another of its aggregate.
     Deferred,
-    /// With `retry_for`: the message is stored and waits for an operator.
+    /// The message is stored and waits for an operator.
     Stopped,
 }
 
@@ -38,11 +28,6 @@ impl Outcome {
             Self::Duplicate => "duplicate",
             Self::Stale => "stale",
             Self::Retry => "retry",
-            Self::Poison => "poison",
-            Self::Exhausted => "exhausted",
-            Self::Mismatch => "mismatch",
-            Self::Early => "early",
-            Self::BadProperty => "bad_property",
             Self::Deferred => "deferred",
             Self::Stopped => "stopped",
         }

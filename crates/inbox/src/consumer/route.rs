@@ -57,3 +57,39 @@ fn text(value: &AMQPValue) -> Option<String> {
         _ => None,
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    fn header(json: &Value) -> AMQPValue {
+        match json {
+            Value::Null => AMQPValue::Void,
+            Value::Bool(value) => AMQPValue::Boolean(*value),
+            Value::Number(number) => AMQPValue::LongLongInt(number.as_i64().unwrap()),
+            Value::String(text) => AMQPValue::LongString(text.as_str().into()),
+            Value::Array(items) => AMQPValue::FieldArray(items.iter().map(header).collect::<Vec<_>>().into()),
+            Value::Object(members) => {
+                let members = members.iter().map(|(name, value)| (name.as_str().into(), header(value)));
+                AMQPValue::FieldTable(members.collect::<BTreeMap<_, _>>().into())
+            }
+        }
+    }
+
+    #[test]
+    fn a_message_keeps_its_route() {
+        let cases: Vec<Value> = serde_json::from_str(include_str!("../../tests/routes.json")).unwrap();
+        for case in cases {
+            let headers = header(&case["headers"]).as_field_table().unwrap().clone();
+            let properties = BasicProperties::default().with_message_id("E-1".into()).with_headers(headers);
+            let [exchange, key] = [0, 1].map(|at| case["delivered"][at].as_str().unwrap());
+            let route = original(exchange, key, &properties);
+            assert_eq!(json!(route), case["expect"], "{case}");
+            assert_eq!(original(&route.0, &route.1, &properties), route, "deferred: {case}");
+        }
+    }
+}

@@ -102,7 +102,6 @@ impl RustDriver {
             drain_limit: Duration::from_secs(2),
             attempts: 3,
             check_sequence: true,
-            early_wait: driver.early_wait,
             ..defaults
         };
         let (stop, stopped) = oneshot::channel();

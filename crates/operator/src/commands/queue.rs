@@ -62,7 +62,7 @@ pub async fn queue(config: &Config, Queue::Declare(args): &Queue) -> anyhow::Res
     }
     if let Some(count) = args.partitions {
         notice(&format!(
-            "to read all partitions, give each replica queue={:?}, partitions={count} and retry_for",
+            "to read all partitions, give each replica queue={:?} and partitions={count}",
             args.name
         ));
         notice(

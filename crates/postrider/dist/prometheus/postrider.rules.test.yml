@@ -435,7 +435,7 @@ tests:
           - exp_labels: {severity: warning, consumer: large}
             exp_annotations:
               summary: "A deferred message of large has waited for 20m 0s"
-              description: "Its retries fail or hang, it is stopped, or no process with retry_for reads its queue. Run postrider inbox list."
+              description: "Its retries fail or hang, it is stopped, or no process runs the retries of its queue. Run postrider inbox list."
               runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postriderinboxoverdue
 
   - name: a message keeps failing on schedule, and a first attempt hangs
@@ -454,7 +454,7 @@ tests:
           - exp_labels: {severity: warning, consumer: failing}
             exp_annotations:
               summary: "A deferred message of failing has waited for 16m 0s"
-              description: "Its retries fail or hang, it is stopped, or no process with retry_for reads its queue. Run postrider inbox list."
+              description: "Its retries fail or hang, it is stopped, or no process runs the retries of its queue. Run postrider inbox list."
               runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postriderinboxoverdue
       - {alertname: PostriderInboxHandlerHangs, eval_time: 14m, exp_alerts: []}
       - alertname: PostriderInboxHandlerHangs

@@ -418,7 +418,7 @@ groups:
           severity: warning
         annotations:
           summary: "A deferred message of {{ $labels.consumer }} has waited for {{ $value | humanizeDuration }}"
-          description: "Its retries fail or hang, it is stopped, or no process with retry_for reads its queue. Run postrider inbox list."
+          description: "Its retries fail or hang, it is stopped, or no process runs the retries of its queue. Run postrider inbox list."
           runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postriderinboxoverdue
 
       - alert: PostriderInboxHandlerHangs

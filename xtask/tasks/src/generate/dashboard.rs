@@ -142,11 +142,7 @@ const ROWS: &[(&str, &[Panel])] = &[
                 Unit::PerSecond,
                 &["postrider_inbox_handled_total", "postrider_inbox_duplicates_total"],
             ),
-            Panel(
-                "Failures",
-                Unit::Count,
-                &["postrider_inbox_retries_total", "postrider_inbox_parked_total"],
-            ),
+            Panel("Failures", Unit::Count, &["postrider_inbox_retries_total"]),
             Panel("Handler duration", Unit::Seconds, &["postrider_inbox_handler_seconds"]),
         ],
     ),

@@ -64,9 +64,9 @@ impl<'a> Backlog<'a> {
         aside.map(|delivery| delivery.since).chain(self.scheduler.oldest()).min()
     }
 
-    /// When a retry, a gap or a batch is due, or a pause ends.
+    /// When a retry or a batch is due, or a pause ends.
     pub(crate) fn next_due(&self) -> Option<Instant> {
-        let deadline = self.scheduler.deadline(self.settings.early_wait);
+        let deadline = self.scheduler.deadline();
         self.paused_until.or(deadline.into_iter().chain(self.batch_due).min())
     }
 
@@ -121,10 +121,6 @@ impl<'a> Backlog<'a> {
                 self.paused_until = Some(due);
                 return;
             }
-            if let Some((key, deliveries)) = self.scheduler.next_gap(now, self.settings.early_wait) {
-                self.tasks.start_gap(workers, key, deliveries);
-                continue;
-            }
             match self.next_batch(acks, now) {
                 Batch::Ready(batch) => self.tasks.start_batch(workers, batch),
                 Batch::Filling(until) => {
@@ -154,28 +150,26 @@ impl<'a> Backlog<'a> {
     pub(crate) fn settle(&mut self, done: TaskResult, acks: &mut Acks) {
         let now = Instant::now();
         match done {
-            TaskResult::GapResolved { key, deliveries } => self.scheduler.reschedule(&key, deliveries),
             TaskResult::Batch { batch, end } => {
                 self.note_database(matches!(end, BatchEnd::Committed(_)), now);
                 let committed = if let BatchEnd::Committed(count) = end { count } else { 0 };
                 for delivery in &batch[..committed] {
                     acks.settle(delivery.tag, now);
                 }
-                self.scheduler.finish_batch(batch, committed, now);
+                self.scheduler.finish_batch(batch, committed);
             }
             TaskResult::Processed { key, delivery } => {
                 let problem = delivery.job.step.problem.as_ref().map(|problem| problem.reason);
-                // Neither parking nor one lost connection says whether the database works.
-                if problem != Some(NotReady::Parking) && !delivery.job.suspects_outage() {
+                // One lost connection does not show whether the database works.
+                if !delivery.job.suspects_outage() {
                     self.note_database(problem != Some(NotReady::Database), now);
                 }
                 self.note_problem(&delivery);
                 match (&delivery.job.step.action, problem) {
                     (Action::Acknowledge, _) => {
-                        self.scheduler.settled(&key, now);
+                        self.scheduler.settled(&key);
                         acks.settle(delivery.tag, now);
                     }
-                    (Action::WaitForPredecessor, None) => self.scheduler.hold(&key, *delivery, now),
                     (_, Some(NotReady::Full)) => self.waiting_for_room.push_back((key, *delivery)),
                     _ => self.scheduler.reschedule(&key, vec![*delivery]),
                 }

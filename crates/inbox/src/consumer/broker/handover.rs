@@ -18,7 +18,6 @@ pub(crate) const LEFT: &str = "the queue is left to other consumers";
 pub(crate) struct Handover {
     deadline: Duration,
     partitions: bool,
-    defers: bool,
     joined_at: Option<Instant>,
     redelivered_at: Option<Instant>,
     count_at: Option<Instant>,
@@ -27,16 +26,8 @@ pub(crate) struct Handover {
 }
 
 impl Handover {
-    pub(crate) fn new(deadline: Duration, partitions: bool, defers: bool) -> Self {
-        Self {
-            deadline,
-            partitions,
-            defers,
-            joined_at: None,
-            redelivered_at: None,
-            count_at: None,
-            others: None,
-        }
+    pub(crate) fn new(deadline: Duration, partitions: bool) -> Self {
+        Self { deadline, partitions, joined_at: None, redelivered_at: None, count_at: None, others: None }
     }
 
     /// Notes that this loop or another subscribes.
@@ -75,8 +66,6 @@ impl Handover {
             joined_ago: since(self.joined_at),
             redelivered_ago: since(self.redelivered_at),
             partitions: self.partitions,
-            defers: self.defers,
-            alone: others == Some(0),
         };
         let resigns = must_resign(unable, self.deadline, holds, peers);
         if resigns {

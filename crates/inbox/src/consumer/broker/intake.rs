@@ -9,9 +9,7 @@ use tokio::time::{sleep, timeout};
 
 use super::backlog::Backlog;
 use super::handover::Handover;
-use super::idle_probe::IdleProbe;
 use super::link::Link;
-use super::parking::ParkingPublisher;
 use super::queue::Queue;
 use super::readiness::Readiness;
 use super::session::{End, Inheritance, Session};
@@ -40,8 +38,6 @@ const DEPARTURE: Duration = Duration::from_secs(1);
 pub(crate) struct Intake {
     pub(crate) settings: Arc<Settings>,
     pub(crate) batches: Batches,
-    /// Whether the consumer has `retry_for`.
-    pub(crate) defers: bool,
     pub(crate) database_timeout: Duration,
     pub(crate) queue: Queue,
     pub(crate) readiness: Readiness,
@@ -63,7 +59,7 @@ impl Intake {
     async fn consume(&self) {
         let mut inheritance = Inheritance {
             workers: Workers::new(Arc::clone(&self.metrics)),
-            handover: Handover::new(self.database_timeout, self.queue.has_partitions(), self.defers),
+            handover: Handover::new(self.database_timeout, self.queue.has_partitions()),
             blocked: None,
         };
         let mut last_logged = String::new();
@@ -74,8 +70,7 @@ impl Intake {
             let Some((end, has_acknowledged)) = self.run_session(&mut inheritance, is_returning).await else {
                 break;
             };
-            is_returning =
-                matches!(end, End::Resigned(_)) && may_return(self.defers, self.queue.has_partitions());
+            is_returning = matches!(end, End::Resigned(_)) && may_return(self.queue.has_partitions());
             if has_acknowledged {
                 outages = 0;
                 last_logged.clear();
@@ -125,9 +120,9 @@ impl Intake {
     /// Returns why the session has ended and whether it has acknowledged anything, or `None` if a stop has kept it from
     /// opening.
     async fn run_session(&self, inheritance: &mut Inheritance, if_unattended: bool) -> Option<(End, bool)> {
-        // Only a delivery or a probe can clear this problem, and the search for retries reports its own. The redeliveries
+        // Only a delivery can clear this problem, and the search for retries reports its own. The redeliveries
         // must count as arriving well after the deadline.
-        let stays_unready = if_unattended && (inheritance.blocked.is_some() || !self.defers);
+        let stays_unready = if_unattended && inheritance.blocked.is_some();
         let outage = stays_unready.then(|| 2 * self.database_timeout);
         let opened = select! {
             biased;
@@ -171,15 +166,14 @@ impl Intake {
             handover.note_joined();
         }
         let connection = self.queue.connect().await?;
-        let tasks = Arc::new(Tasks::new(&self.runner, ParkingPublisher::new(Arc::clone(&connection))));
+        let tasks = Arc::new(Tasks::new(&self.runner));
         let mut already_done = None;
         if !if_unattended {
             already_done = self.readiness.finish_blocked(&tasks, workers, blocked).await?;
             self.readiness.wait_for_worker(workers).await;
         }
-        let link = Link::open(&connection, &self.queue, if_unattended, self.defers).await?;
+        let link = Link::open(&connection, &self.queue, if_unattended).await?;
         let backlog = Backlog::new(&self.settings, self.batches, &self.health, tasks);
-        let probe = IdleProbe::new(&self.liveness, self.defers);
-        Ok(Session::new(&self.settings, &self.health, link, backlog, inheritance, already_done, probe))
+        Ok(Session::new(&self.settings, &self.health, link, backlog, inheritance, already_done))
     }
 }

@@ -21,10 +21,6 @@ pub(crate) struct Link {
     /// Pass each item to [`check_event`].
     pub(crate) events: BoxStream<'static, lapin::Event>,
     pub(crate) subscription: Subscription,
-    /// Whether the consumer has `retry_for`.
-    defers: bool,
-    /// Whether subscribing has not raised the number of consumers, as with a standby of a quorum queue.
-    is_uncounted: bool,
 }
 
 impl Link {
@@ -33,33 +29,25 @@ impl Link {
         connection: &Arc<Connection>,
         queue: &Queue,
         if_unattended: bool,
-        defers: bool,
     ) -> Result<Self, Problem> {
         let events = connection.events_listener().boxed();
         let subscription = queue.prepare(connection).await?;
         if if_unattended && subscription.count_consumers(connection).await != Some(0) {
             return Err(Problem::new(NotReady::Database, LEFT));
         }
-        Ok(Self { connection: Arc::clone(connection), events, subscription, defers, is_uncounted: false })
+        Ok(Self { connection: Arc::clone(connection), events, subscription })
     }
 
     pub(crate) async fn subscribe(&mut self) -> Result<(), Problem> {
-        // Only a loop without `retry_for` needs to know whether it is counted.
-        let before = if self.defers { 0 } else { self.count_consumers().await.unwrap_or(0) };
-        broker_step(self.subscription.start(&self.connection)).await?;
-        self.is_uncounted = before > 0 && self.count_consumers().await == Some(before);
-        Ok(())
+        broker_step(self.subscription.start(&self.connection)).await
     }
 
     /// Returns how many loops are subscribed, or `None` if the broker does not tell.
     pub(crate) fn count_consumers(&self) -> impl Future<Output = Option<u32>> + use<'_> {
-        let is_uncounted = self.is_uncounted;
-        let with_this_loop = move |count: u32| count + u32::from(is_uncounted && count > 0);
-        self.subscription.count_consumers(&self.connection).map(move |count| count.map(with_this_loop))
+        self.subscription.count_consumers(&self.connection)
     }
 
-    /// Acknowledges what is settled and closes the connection. This needs a timeout, because a resource alarm
-    /// blocks a connection that has published.
+    /// Acknowledges what is settled and closes the connection. This needs a timeout, because the broker may be silent.
     pub(crate) async fn close(&mut self, limit: Duration) {
         // The results do not matter, because the connection is dropped next and the broker redelivers.
         let _ = timeout(limit, async {
@@ -80,7 +68,7 @@ impl Drop for Link {
 /// Returns an error if a lapin event means that the connection is lost.
 pub(crate) fn check_event(event: Option<lapin::Event>) -> Result<(), BoxError> {
     match event {
-        // An error on the parking channel is reported to the worker that published.
+        // The broker can close the channel of a probe, whose caller gets that error.
         Some(lapin::Event::Error(error)) if error.is_amqp_soft_error() => Ok(()),
         Some(lapin::Event::Error(error)) => Err(error.into()),
         Some(_) => Ok(()),

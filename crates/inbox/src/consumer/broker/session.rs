@@ -13,7 +13,6 @@ use tokio::time::{Instant, Interval, MissedTickBehavior, interval, sleep_until, 
 
 use super::backlog::Backlog;
 use super::handover::{Handover, LEFT};
-use super::idle_probe::IdleProbe;
 use super::link::{Link, check_event};
 use super::workers::{SLOW_ATTEMPT, TaskResult, Workers};
 use crate::consumer::errors::{BoxError, describe};
@@ -61,7 +60,6 @@ pub(crate) struct Session<'a> {
     already_done: Option<Arc<Event>>,
     /// Wakes the loop to check whether it must give up its subscription.
     ticks: Interval,
-    probe: IdleProbe,
 }
 
 impl<'a> Session<'a> {
@@ -72,11 +70,10 @@ impl<'a> Session<'a> {
         backlog: Backlog<'a>,
         inheritance: &'a mut Inheritance,
         already_done: Option<Arc<Event>>,
-        probe: IdleProbe,
     ) -> Self {
         let mut ticks = interval(TICK);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        Self { settings, health, link, backlog, inheritance, already_done, ticks, probe }
+        Self { settings, health, link, backlog, inheritance, already_done, ticks }
     }
 
     /// Whether anything was acknowledged.
@@ -160,7 +157,6 @@ impl<'a> Session<'a> {
     async fn receive(&mut self, delivery: lapin::message::Delivery) -> Result<(), BoxError> {
         let (tag, now) = (delivery.delivery_tag, Instant::now());
         let event = Arc::new(Event::of(delivery));
-        self.probe.postpone(now);
         if event.redelivered {
             self.inheritance.handover.note_redelivery();
         }
@@ -168,7 +164,8 @@ impl<'a> Session<'a> {
             self.link.subscription.acks.settle(tag, now);
             return self.link.subscription.flush().await;
         }
-        self.backlog.admit(&mut self.inheritance.workers, Delivery::new(tag, event, now));
+        self.backlog
+            .admit(&mut self.inheritance.workers, Delivery::new(tag, event, self.settings.is_serial(), now));
         Ok(())
     }
 
@@ -200,9 +197,9 @@ impl<'a> Session<'a> {
                 let until = Instant::now() + settings.handle_limit + REQUEST_TIMEOUT;
                 *draining = Some(Draining { end: End::Renewed, until });
             }
-            _ = self.ticks.tick() => self.probe.on_tick(self.holds_deliveries()),
+            _ = self.ticks.tick() => {}
             delivery = self.link.subscription.next() => self.receive(delivery?).await?,
-            // A retry, a gap or a batch is due, or a pause has ended.
+            // A retry or a batch is due, or a pause has ended.
             () = sleep_until(deadline.unwrap_or(far)), if free => {}
         }
         Ok(())
@@ -210,7 +207,7 @@ impl<'a> Session<'a> {
 
     /// Gives the worker its next task, and sends the acknowledgements unless they can wait for that.
     async fn on_task_end(&mut self, done: TaskResult) -> Result<(), BoxError> {
-        // Batches need the whole prefetch. A redelivery must also be harmless, which it is not for a parked message.
+        // Batches need the whole prefetch. A redelivery must also be harmless, which it is not for every stored message.
         let may_wait = self.backlog.batches.size == 1
             && matches!(&done, TaskResult::Processed { delivery, .. }
                 if matches!(delivery.job.step.outcome, Some(Outcome::Process | Outcome::Duplicate)));

@@ -3,7 +3,6 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use super::parking::ParkingPublisher;
 use super::workers::{Assignment, TaskResult, Workers};
 use crate::consumer::handling::runner::Runner;
 use crate::consumer::handling::scheduler::{Delivery, Key};
@@ -11,14 +10,13 @@ use crate::consumer::handling::scheduler::{Delivery, Key};
 /// What the tasks of a session have in common. Each task keeps it, because it can outlast the session.
 pub(crate) struct Tasks {
     runner: Arc<Runner>,
-    parking: ParkingPublisher,
     /// Set when the session is ending, so that a batch starts no further handler.
     draining: AtomicBool,
 }
 
 impl Tasks {
-    pub(crate) fn new(runner: &Arc<Runner>, parking: ParkingPublisher) -> Self {
-        Self { runner: Arc::clone(runner), parking, draining: AtomicBool::new(false) }
+    pub(crate) fn new(runner: &Arc<Runner>) -> Self {
+        Self { runner: Arc::clone(runner), draining: AtomicBool::new(false) }
     }
 
     pub(crate) fn set_draining(&self, draining: bool) {
@@ -28,7 +26,7 @@ impl Tasks {
     pub(crate) fn start_single(self: &Arc<Self>, workers: &mut Workers, key: Key, mut delivery: Delivery) {
         let tasks = Arc::clone(self);
         workers.spawn(Assignment::of(std::slice::from_ref(&delivery)), async move {
-            tasks.runner.advance(&mut delivery.job, &tasks.parking).await;
+            tasks.runner.advance(&mut delivery.job).await;
             TaskResult::Processed { key, delivery: Box::new(delivery) }
         });
     }
@@ -38,13 +36,6 @@ impl Tasks {
         workers.spawn(Assignment::of(&batch), async move {
             let end = tasks.runner.work_on_batch(&mut batch, &tasks.draining).await;
             TaskResult::Batch { batch, end }
-        });
-    }
-
-    pub(crate) fn start_gap(self: &Arc<Self>, workers: &mut Workers, key: Key, deliveries: Vec<Delivery>) {
-        let tasks = Arc::clone(self);
-        workers.spawn(Assignment::of(&deliveries), async move {
-            TaskResult::GapResolved { key, deliveries: tasks.runner.close_gap(deliveries).await }
         });
     }
 }

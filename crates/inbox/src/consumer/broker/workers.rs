@@ -19,7 +19,6 @@ pub(crate) const SLOW_ATTEMPT: Duration = Duration::from_secs(1);
 pub(crate) enum TaskResult {
     Processed { key: Key, delivery: Box<Delivery> },
     Batch { batch: Vec<Delivery>, end: BatchEnd },
-    GapResolved { key: Key, deliveries: Vec<Delivery> },
 }
 
 /// What a task is working on.
@@ -44,7 +43,7 @@ impl Assignment {
 pub(crate) struct Workers {
     tasks: JoinSet<TaskResult>,
     assignments: HashMap<Id, Assignment>,
-    /// The jobs of returned tasks that have a failure left to store or park. Their redeliveries continue from there.
+    /// The jobs of returned tasks that have a failure left to store. Their redeliveries continue from there.
     unrecorded: Vec<Job>,
     metrics: Arc<ConsumerMetrics>,
 }

@@ -15,7 +15,7 @@ use crate::consumer::errors::{BoxError, describe};
 /// A connection factory, called at startup and for every reconnect.
 pub trait Connect: Send + Sync + 'static {
     /// Connects to the broker, without auto-recovery. Use [`connect_broker`](crate::consumer::connect_broker): a plain
-    /// lapin connection fails repeatedly on a message with a non-UTF-8 property instead of parking it.
+    /// lapin connection fails repeatedly on a message with a non-UTF-8 property instead of stopping it.
     fn broker(&self) -> impl Future<Output = Result<lapin::Connection, BoxError>> + Send;
 
     /// Connects to the database. Each concurrent worker uses its own connection.

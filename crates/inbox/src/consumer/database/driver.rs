@@ -14,7 +14,6 @@ use tracing::Span;
 
 use crate::consumer::errors::BoxError;
 use crate::consumer::event::Event;
-use crate::consumer::handle::{Gap, GapAnswer};
 use crate::consumer::handle_error::HandleError;
 use crate::inbox::Parameters;
 
@@ -29,8 +28,6 @@ pub(crate) trait Driver: Send + Sync {
     fn pool(&self) -> Option<&dyn Pool>;
 
     fn span(&self, event: &Event) -> Span;
-
-    fn gap<'a>(&'a self, gap: &'a Gap) -> BoxFuture<'a, GapAnswer>;
 }
 
 /// A pool that belongs to the application.

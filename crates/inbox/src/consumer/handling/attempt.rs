@@ -27,6 +27,10 @@ use crate::consumer::watchdog::loan::Loan;
 use crate::consumer::watchdog::transaction::{State, Transaction};
 use crate::inbox::{Inbox, Verdict};
 
+/// Each crash costs all prefetched messages a delivery, and RabbitMQ 4 by default drops a message after 20. From this
+/// count on, a message is stored before any handler runs for it.
+const WORN_DELIVERIES: i64 = 10;
+
 /// Why a handler was cancelled.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Cancelled {
@@ -90,6 +94,9 @@ impl Attempts {
         if let Some(defect) = self.defect(job) {
             return defect;
         }
+        if job.taken.is_none() && job.event.redelivered && job.event.delivery_count() >= WORN_DELIVERIES {
+            return StepResult::Worn;
+        }
         // The turn comes first, because its holder may need the last connection of a pool.
         if turn.is_none() {
             *turn = Some(self.gate.turn(job.history.alone).await);
@@ -124,9 +131,7 @@ impl Attempts {
     async fn attempt_delivery(&self, job: &Job, loan: &mut Loan<'_>) -> StepResult {
         let claim = self.claims.for_delivery(&job.event);
         if job.event.redelivered {
-            // Deferred messages are retried beside the only worker.
-            let alone = job.history.alone || (self.settings.workers == 1 && !claim.in_order);
-            match self.liveness.note_start(loan, &claim, alone).await {
+            match self.liveness.note_start(loan, &claim, job.history.alone).await {
                 // The claim reports an unusable id.
                 Err(error) if is_bad_argument(&*error) => {}
                 Ok(None) => {}
@@ -137,11 +142,8 @@ impl Attempts {
         let result = self.transact(job, &claim, loan).await;
         match result {
             // Deferring the message removes the note.
-            StepResult::Early | StepResult::Invalid(_) if claim.in_order => return result,
-            StepResult::Settled(Outcome::Stale)
-            | StepResult::Early
-            | StepResult::Invalid(_)
-            | StepResult::Contended => {
+            StepResult::Early | StepResult::Invalid(_) => return result,
+            StepResult::Settled(Outcome::Stale) | StepResult::Contended => {
                 if let Err(error) = self.liveness.cancel_note(loan, claim.id).await {
                     return StepResult::unavailable(&error);
                 }

@@ -7,18 +7,13 @@ use crate::consumer::errors::{BoxError, sqlstate};
 use crate::consumer::watchdog::loan::Loan;
 use crate::inbox::{Inbox, Parameters, SET_BASELINE, can_skip_baseline};
 
-/// Whether the message's sequence number can become the baseline of its aggregate.
-pub(crate) fn can_be_baseline(inbox: &Inbox, claim: &Claim<'_>) -> bool {
-    claim.aggregate.is_some() && claim.seq.is_some() && !inbox.start_at_one
-}
-
 /// Keeps a later message from becoming the baseline of a new aggregate, which would make this one stale.
 pub(crate) async fn set_baseline(
     inbox: &Inbox,
     loan: &mut Loan<'_>,
     claim: &Claim<'_>,
 ) -> Result<(), BoxError> {
-    if !can_be_baseline(inbox, claim) {
+    if claim.seq.is_none() || inbox.start_at_one {
         return Ok(());
     }
     let parameters: &Parameters<'_> = &[

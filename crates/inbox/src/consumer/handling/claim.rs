@@ -1,4 +1,4 @@
-//! The consumer's claims. With `retry_for`, they also ask whether the aggregate has deferred messages.
+//! The consumer's claims, which also ask whether the aggregate has deferred messages.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,14 +14,15 @@ use crate::consumer::watchdog::connections::Connections;
 use crate::consumer::watchdog::loan::Loan;
 use crate::consumer::watchdog::transaction::Transaction;
 use crate::error::Error;
-use crate::inbox::{CLAIM, Inbox, Parameters, Verdict, content_sha256};
+use crate::inbox::{Inbox, Parameters, Verdict, content_sha256};
 
-/// The parameters are those of [`CLAIM`], followed by the number of a deferred message.
-const CLAIM_IN_ORDER: &str = "select postrider.inbox_claim_in_order($1, $2, $3, null, $4, $5, $6, $7, $8)";
+/// The parameters are those of `inbox_claim`, the number of a deferred message, the queue, and whether a retry must not
+/// run beside any delivery of that queue.
+const CLAIM: &str = "select postrider.inbox_claim_from($9, $10, $1, $2, $3, null, $4, $5, $6, $7, $8)";
 
-/// Refuses an inbox before version 11, which added this function. The server resolves the name when it parses a
+/// Refuses an inbox before version 12, which added this function. The server resolves the name when it parses a
 /// statement, so nothing runs on such an inbox.
-pub(super) const SUPPORTED_INBOX: &str = "where 'postrider.inbox_require_writable'::regproc is not null";
+pub(super) const SUPPORTED_INBOX: &str = "where 'postrider.inbox_rename_queue'::regproc is not null";
 
 /// Adds one character to a setting for each claim. A rollback to a savepoint undoes that together with the claim.
 const COUNT_CLAIM: &str =
@@ -35,8 +36,6 @@ pub(crate) struct Claim<'a> {
     pub(crate) body: &'a [u8],
     pub(crate) aggregate: Option<String>,
     pub(crate) seq: Option<i64>,
-    /// Whether the message must stay behind the deferred messages of its aggregate.
-    pub(crate) in_order: bool,
     /// The number under which the message is stored, if this is the retry of a deferred message.
     pub(crate) taken: Option<i64>,
 }
@@ -61,8 +60,6 @@ pub(crate) struct Claims {
     inbox: Inbox,
     connections: Arc<Connections>,
     health: Health,
-    /// Whether a message must stay behind the deferred messages of its aggregate.
-    in_order: bool,
 }
 
 impl Claims {
@@ -71,14 +68,12 @@ impl Claims {
         inbox: &Inbox,
         connections: &Arc<Connections>,
         health: &Health,
-        in_order: bool,
     ) -> Self {
         Self {
             settings: Arc::clone(settings),
             inbox: inbox.clone(),
             connections: Arc::clone(connections),
             health: health.clone(),
-            in_order,
         }
     }
 
@@ -91,9 +86,9 @@ impl Claims {
     /// Like [`Self::check_database`], with a given connection and limit.
     pub(crate) async fn try_claim(&self, loan: &mut Loan<'_>, lock_wait: Duration) -> Result<(), BoxError> {
         let id = format!("postrider-inbox: no message {:016x}", fastrand::u64(..));
-        let claim = Claim { id: &id, in_order: self.in_order, ..Claim::default() };
+        let claim = Claim { id: &id, ..Claim::default() };
         let mut transaction = loan.begin_guarded(lock_wait).await?;
-        match claim.make(&self.inbox, &mut transaction).await {
+        match claim.make(&self.inbox, &self.settings.queue, false, &mut transaction).await {
             Ok(_) => transaction.roll_back().await,
             Err(error) => Err(transaction.fail(error).await),
         }
@@ -122,7 +117,8 @@ impl Claims {
                 return Err(transaction.fail(error).await);
             }
         }
-        match claim.make(&self.inbox, &mut transaction).await {
+        match claim.make(&self.inbox, &self.settings.queue, self.settings.is_serial(), &mut transaction).await
+        {
             Ok(claimed) => {
                 self.health.note_claim(claim.taken.is_some());
                 Ok((transaction, claimed))
@@ -133,14 +129,14 @@ impl Claims {
 
     /// Returns the claim for a message that the broker has delivered.
     pub(crate) fn for_delivery<'a>(&self, event: &'a Event) -> Claim<'a> {
-        let (in_order, aggregate) = (self.in_order, event.aggregate());
+        let aggregate = event.aggregate();
         let seq = event.aggregate_seq.filter(|_| self.settings.check_sequence && aggregate.is_some());
         let aggregate = match seq {
             Some(_) => aggregate,
             // Two aggregates that get the same name here only wait for each other.
-            None => aggregate.filter(|_| in_order).map(|name| name.replace('\0', "\u{FFFD}")),
+            None => aggregate.map(|name| name.replace('\0', "\u{FFFD}")),
         };
-        Claim { id: &event.message_id, source: "", body: &event.body, aggregate, seq, in_order, taken: None }
+        Claim { id: &event.message_id, source: "", body: &event.body, aggregate, seq, taken: None }
     }
 
     /// Prepares the claims of a batch. Each is made only when it is fetched from the cursor `postrider_claims`.
@@ -149,11 +145,9 @@ impl Claims {
         transaction: &mut Transaction<'_>,
         claims: &[Claim<'_>],
     ) -> Result<(), BoxError> {
-        let function =
-            if claims.iter().any(|it| it.in_order) { "inbox_claim_in_order" } else { "inbox_claim" };
         let call = format!(
             "declare postrider_claims no scroll cursor for
-            select postrider.{function}($1, id, source, null, aggregate, seq, $2, hash)
+            select postrider.inbox_claim_from($8, $9, $1, id, source, null, aggregate, seq, $2, hash)
             from unnest($3, $4, $5, $6, $7) as message (id, source, aggregate, seq, hash)
             where {COUNT_CLAIM}"
         );
@@ -169,6 +163,8 @@ impl Claims {
             (&aggregates, Type::TEXT_ARRAY),
             (&seqs, Type::INT8_ARRAY),
             (&hashes, Type::BYTEA_ARRAY),
+            (&self.settings.queue, Type::TEXT),
+            (&self.settings.is_serial(), Type::BOOL),
         ];
         transaction.query(&call, parameters).await?;
         Ok(())
@@ -179,19 +175,17 @@ impl<'a> Claim<'a> {
     /// Returns the claim for a retry, which uses the names under which the message was stored.
     pub(crate) fn for_retry(taken: &'a Taken, body: &'a [u8]) -> Self {
         let Taken { message_id: id, source, aggregate, seq, number, .. } = taken;
-        Self {
-            id,
-            source,
-            body,
-            aggregate: aggregate.clone(),
-            seq: *seq,
-            in_order: true,
-            taken: Some(*number),
-        }
+        Self { id, source, body, aggregate: aggregate.clone(), seq: *seq, taken: Some(*number) }
     }
 
     /// Makes the claim in one round trip, and then lifts the limit on its wait.
-    async fn make(&self, inbox: &Inbox, transaction: &mut Transaction<'_>) -> Result<Claimed, BoxError> {
+    async fn make(
+        &self,
+        inbox: &Inbox,
+        queue: &str,
+        serial: bool,
+        transaction: &mut Transaction<'_>,
+    ) -> Result<Claimed, BoxError> {
         let hash = content_sha256(self.body);
         let parameters: &Parameters<'_> = &[
             (&inbox.consumer(), Type::TEXT),
@@ -202,11 +196,11 @@ impl<'a> Claim<'a> {
             (&inbox.start_at_one, Type::BOOL),
             (&hash.as_slice(), Type::BYTEA),
             (&self.taken, Type::INT8),
+            (&queue, Type::TEXT),
+            (&serial, Type::BOOL),
         ];
-        let (call, parameters) =
-            if self.in_order { (CLAIM_IN_ORDER, parameters) } else { (CLAIM, &parameters[..7]) };
         let call = format!(
-            "{call} as verdict, pg_backend_pid(), set_config('lock_timeout', '0', true) {SUPPORTED_INBOX}"
+            "{CLAIM} as verdict, pg_backend_pid(), set_config('lock_timeout', '0', true) {SUPPORTED_INBOX}"
         );
         let row = transaction.query_one(&call, parameters).await?;
         transaction.set_backend(row.try_get("pg_backend_pid")?);

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use tokio::time::Instant;
 
 use super::job::Job;
-use super::policy::Policy;
+use super::policy::next_step;
 use super::reporter::Reporter;
 use super::result::StepResult;
 use crate::consumer::Settings;
@@ -14,15 +14,14 @@ use crate::consumer::Settings;
 /// Chooses the next step of every job of a consumer.
 pub(crate) struct Decider {
     settings: Arc<Settings>,
-    pub(crate) policy: Policy,
     pub(crate) reporter: Reporter,
     /// How often an attempt, a batch or a store could not use the database.
     outages: AtomicU64,
 }
 
 impl Decider {
-    pub(crate) fn new(settings: &Arc<Settings>, policy: Policy, reporter: Reporter) -> Self {
-        Self { settings: Arc::clone(settings), policy, reporter, outages: AtomicU64::new(0) }
+    pub(crate) fn new(settings: &Arc<Settings>, reporter: Reporter) -> Self {
+        Self { settings: Arc::clone(settings), reporter, outages: AtomicU64::new(0) }
     }
 
     /// Asks the policy for the job's next step, and reports the result.
@@ -31,7 +30,7 @@ impl Decider {
             self.note_outage();
         }
         let outages = self.outages.load(Ordering::Relaxed);
-        let step = self.policy.next(&self.settings, &job.step, &mut job.history, result, outages);
+        let step = next_step(&self.settings, &job.step, &mut job.history, result, outages);
         job.due = Instant::now() + step.pause.jittered();
         let last = std::mem::replace(&mut job.step, step);
         self.reporter.report(job, &last.action, result);

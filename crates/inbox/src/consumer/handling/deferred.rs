@@ -1,4 +1,4 @@
-//! Deferred messages, which the option `retry_for` turns on. The rules are in `sql/inbox_deferred.sql`.
+//! Deferred messages. The rules are in `sql/inbox_deferred.sql`.
 //!
 //! A delivery that is not handled is stored in the database and then acknowledged ([`store`]). A task that needs no
 //! broker ([`dispatcher`]) takes the stored messages when they are due ([`take`]), and starts an attempt at each

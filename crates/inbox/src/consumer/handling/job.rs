@@ -60,6 +60,6 @@ impl Job {
     }
 
     pub(crate) fn needs_attempt(&self) -> bool {
-        matches!(self.step.action, Action::Wait | Action::WaitForPredecessor)
+        matches!(self.step.action, Action::Wait)
     }
 }

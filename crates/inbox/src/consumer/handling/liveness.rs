@@ -5,46 +5,34 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use tokio::select;
-use tokio_postgres::types::{ToSql, Type};
+use tokio_postgres::types::Type;
 
 use super::baseline::set_baseline;
 use super::claim::Claim;
 use super::result::StepResult;
-use crate::consumer::Settings;
-use crate::consumer::errors::{BoxError, Crowded, Unanswered, describe};
+use crate::consumer::errors::{BoxError, Unanswered, describe};
 use crate::consumer::stop::Stop;
-use crate::consumer::telemetry::status::{Health, Problem};
 use crate::consumer::watchdog::connections::Connections;
 use crate::consumer::watchdog::loan::Loan;
-use crate::inbox::{Failed, Inbox, Parameters};
+use crate::inbox::{Inbox, Parameters};
 
 /// How long a shutdown may be delayed in order to record that a handler has not crashed.
 pub(crate) const CANCEL_LIMIT: Duration = Duration::from_secs(5);
 
 /// Notes the start of attempts in the inbox, so that a crash counts as a failure.
 pub(crate) struct Liveness {
-    settings: Arc<Settings>,
     inbox: Inbox,
     connections: Arc<Connections>,
-    health: Health,
     stop: Stop,
     /// The ids for which the inbox has a note that this consumer has started an attempt.
     noted: Mutex<HashSet<String>>,
 }
 
 impl Liveness {
-    pub(crate) fn new(
-        settings: &Arc<Settings>,
-        inbox: &Inbox,
-        connections: &Arc<Connections>,
-        health: &Health,
-        stop: &Stop,
-    ) -> Self {
+    pub(crate) fn new(inbox: &Inbox, connections: &Arc<Connections>, stop: &Stop) -> Self {
         Self {
-            settings: Arc::clone(settings),
             inbox: inbox.clone(),
             connections: Arc::clone(connections),
-            health: health.clone(),
             stop: stop.clone(),
             noted: Mutex::default(),
         }
@@ -62,24 +50,19 @@ impl Liveness {
             return Ok(None);
         }
         set_baseline(&self.inbox, loan, claim).await?;
-        let limit = i32::try_from(self.settings.attempts.max(1)).unwrap_or(i32::MAX);
-        let (call, third): (_, (&(dyn ToSql + Sync), _)) = if claim.in_order {
-            ("select * from postrider.inbox_start_in_order($1, $2, $3, $4)", (&claim.aggregate, Type::TEXT))
-        } else {
-            ("select * from postrider.inbox_start_attempt($1, $2, $3, $4)", (&limit, Type::INT4))
-        };
+        let call = "select * from postrider.inbox_start_in_order($1, $2, $3, $4)";
         let consumer = self.inbox.consumer();
-        let parameters: &Parameters<'_> =
-            &[(&consumer, Type::TEXT), (&id, Type::TEXT), third, (&alone, Type::BOOL)];
+        let parameters: &Parameters<'_> = &[
+            (&consumer, Type::TEXT),
+            (&id, Type::TEXT),
+            (&claim.aggregate, Type::TEXT),
+            (&alone, Type::BOOL),
+        ];
         let row = loan.call_impatiently(call, parameters).await?;
         Ok(match row.try_get("verdict")? {
             "alone" => Some(StepResult::Suspect),
             "defer" => Some(StepResult::Behind),
-            "exhausted" => {
-                let counted =
-                    Failed { attempts: row.try_get("attempts")?, first_at: row.try_get("first_failed_at")? };
-                Some(StepResult::Crashed(row.try_get("last_error")?, counted))
-            }
+            "exhausted" => Some(StepResult::Crashed(row.try_get("last_error")?)),
             _ => {
                 self.noted().insert(id.to_owned());
                 None
@@ -94,30 +77,11 @@ impl Liveness {
 
     pub(crate) async fn cancel_note(&self, loan: &mut Loan<'_>, id: &str) -> Result<(), BoxError> {
         if self.noted().contains(id) {
-            self.cancel_attempt(loan, id).await?;
+            let call = "select postrider.inbox_cancel_attempt($1, $2)::text";
+            loan.call(call, &[(&self.inbox.consumer(), Type::TEXT), (&id, Type::TEXT)]).await?;
             self.forget(id);
         }
         Ok(())
-    }
-
-    /// Lets an idle loop notice an outage before it is given messages. Unlike a trial claim, this writes nothing.
-    pub(crate) async fn probe_inbox(&self) {
-        let id = format!("postrider-inbox: no message {:016x}", fastrand::u64(..));
-        let probe = async { self.cancel_attempt(&mut self.connections.borrow().await?, &id).await };
-        match probe.await {
-            Ok(()) => self.health.note_claim(false),
-            Err(error) if error.is::<Crowded>() => {}
-            Err(error) => {
-                let problem = Problem::database(&*error);
-                tracing::warn!("cannot use the database: {}", problem.detail);
-                self.health.set_deliveries(Some(&problem));
-            }
-        }
-    }
-
-    async fn cancel_attempt(&self, loan: &mut Loan<'_>, id: &str) -> Result<(), BoxError> {
-        let call = "select postrider.inbox_cancel_attempt($1, $2)::text";
-        loan.call(call, &[(&self.inbox.consumer(), Type::TEXT), (&id, Type::TEXT)]).await.map(drop)
     }
 
     /// Keeps the attempts that a session has left unfinished from being counted as crashes.

@@ -5,7 +5,6 @@
 use std::time::Duration;
 
 use super::backoff::{Pause, Retry};
-use super::rejection::Reason;
 use super::result::StepResult;
 use super::step::{Action, Cause, Step};
 use crate::consumer::Settings;
@@ -34,20 +33,21 @@ const WHILE_HELD: Retry =
 
 const ONE_SECOND: Pause = Pause::exactly(Duration::from_secs(1));
 
-/// The pause of a message that another process is handling.
-const WHILE_CONTENDED: Pause = Pause::exactly(Duration::from_secs(5));
-
 pub(crate) const CONTENDED: &str = "another transaction holds this message or its aggregate";
 const EARLY: &str = "earlier messages of its aggregate are missing";
+pub(crate) const WORN: &str = "it was delivered so often that the broker could soon drop it";
 const MISMATCH: &str = "its id was completed with other content";
 pub(crate) const FULL: &str = "Consuming is paused, because the deferred messages have reached their limit. Find the \
     cause with `postrider inbox list`, or raise the limit in postrider.inbox_limit.";
 
-/// What the policy remembers about a message. Failures are counted in the database instead.
+/// What the policy remembers about a message.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct History {
     /// The message comes from the deferred messages, and not from the broker.
     pub(crate) is_retry: bool,
+    /// It is a delivery without an aggregate, and there is one worker. Storing it would let the next one overtake it, so
+    /// its first attempts are made from memory.
+    pub(crate) in_place: bool,
     /// No other handler may run beside it.
     pub(crate) alone: bool,
     /// The number of the loop's outages when an attempt lost its connection. A further one would explain the loss.
@@ -55,148 +55,103 @@ pub(crate) struct History {
     /// The attempts that have lost their connection. A retry starts with its own number, because the reasons of the
     /// earlier failures are unknown.
     pub(crate) losses: i64,
+    /// The failures in this process. The database counts those of a stored message.
+    pub(crate) failures: u32,
     pub(crate) conflicts: u32,
     pub(crate) holds: u32,
     pub(crate) outages: u32,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Policy {
-    /// A message is retried in memory, and then moved to the parking queue.
-    Parking,
-    /// A message is stored, and `inbox_deferred.sql` decides when it is retried or stops.
-    Deferring { retry_for: Duration },
-}
-
-impl Policy {
-    /// Returns the step that follows the result of the last one, and updates the history. `outages` counts those of
-    /// all messages.
-    pub(crate) fn next(
-        self,
-        settings: &Settings,
-        last_step: &Step,
-        history: &mut History,
-        result: &StepResult,
-        outages: u64,
-    ) -> Step {
-        if matches!(
-            result,
-            StepResult::Counted(_)
-                | StepResult::Early
-                | StepResult::Conflict(_)
-                | StepResult::Full
-                | StepResult::Hold
-        ) {
-            // The database works, so the next outage starts with a short pause.
-            history.outages = 0;
-        }
-        if let StepResult::Lost(_) = result {
-            history.losses += 1;
-        }
-        let may_cause_outages = history.losses > FREE_LOSSES;
-        let last = &last_step.action;
-        let backoff = if history.is_retry { WITHIN_RETRY } else { settings.retry };
-        match result {
-            // The end of every retry is stored, because it would otherwise count as a crash.
-            StepResult::Settled(outcome) if history.is_retry => {
-                Step::new(Action::Store(None)).reporting(*outcome)
-            }
-            StepResult::Settled(outcome) => Step::acknowledge(*outcome),
-            StepResult::Suspect => {
-                history.alone = true;
-                Step::new(Action::Wait)
-            }
-            StepResult::Conflict(_) if history.conflicts < FREE_CONFLICTS => {
-                history.conflicts += 1;
-                history.alone |= history.conflicts >= CONFLICTS_BEFORE_ALONE;
-                Action::Wait.after(AFTER_CONFLICT.pause(history.conflicts))
-            }
-            // This is probably an outage. The handler is blamed if it recurs while the database works.
-            StepResult::Lost(_) if history.lost_at != Some(outages) && !may_cause_outages => {
-                history.lost_at = Some(outages);
-                Action::Wait.after(backoff.pause(1))
-            }
-            StepResult::Lost(error) | StepResult::TimedOut(error) => Step::store(Cause::Lost, error),
-            StepResult::Failed { error, .. } | StepResult::Conflict(error) => {
-                Step::store(Cause::Failed, error)
-            }
-            StepResult::Poison { error, .. } => Step::store(Cause::Poison, error),
-            StepResult::Locked(_) | StepResult::Crowded(_) => {
-                Step { problem: last_step.problem.clone().filter(Problem::is_full), ..last.after(ONE_SECOND) }
-            }
-            StepResult::Outage(error) => {
-                history.lost_at = None;
-                history.outages = history.outages.saturating_add(1);
-                let is_excused = last
-                    .failure()
-                    .is_some_and(|failure| self.outage_excuses(failure.cause, may_cause_outages));
-                let action = if is_excused { &Action::Wait } else { last };
-                action.after(backoff.pause(history.outages)).not_ready(NotReady::Database, error)
-            }
-            _ => match self {
-                Self::Parking => parking(settings, last, history, result),
-                Self::Deferring { .. } => deferring(last, history, result),
-            },
-        }
+/// Returns the step that follows the result of the last one, and updates the history. `outages` counts those of
+/// all messages.
+pub(crate) fn next_step(
+    settings: &Settings,
+    last_step: &Step,
+    history: &mut History,
+    result: &StepResult,
+    outages: u64,
+) -> Step {
+    if matches!(
+        result,
+        StepResult::Failed { .. }
+            | StepResult::Early
+            | StepResult::Conflict(_)
+            | StepResult::Full
+            | StepResult::Hold
+    ) {
+        // The database works, so the next outage starts with a short pause.
+        history.outages = 0;
     }
-
-    pub(crate) fn defers(self) -> bool {
-        self != Self::Parking
+    if let StepResult::Lost(_) = result {
+        history.losses += 1;
     }
-
-    /// Returns true if the policy ignores a failure that could not be stored because of an outage.
-    fn outage_excuses(self, cause: Cause, may_cause_outages: bool) -> bool {
-        match cause {
-            Cause::Lost => !may_cause_outages,
-            Cause::Failed => self == Self::Parking,
-            _ => false,
+    let may_cause_outages = history.losses > FREE_LOSSES;
+    let last = &last_step.action;
+    let backoff = if history.is_retry { WITHIN_RETRY } else { settings.retry };
+    match result {
+        // The end of every retry is stored, because it would otherwise count as a crash.
+        StepResult::Settled(outcome) if history.is_retry => {
+            Step::new(Action::Store(None)).reporting(*outcome)
         }
-    }
-}
-
-fn parking(settings: &Settings, last: &Action, history: &mut History, result: &StepResult) -> Step {
-    match (result, last) {
-        (StepResult::Counted(counted), Action::Store(Some(failure))) => {
-            let attempts = counted.attempts.unsigned_abs();
-            if failure.cause == Cause::Poison {
-                Step::park(Reason::Poison, &failure.error, Some(counted))
-            } else if attempts >= settings.attempts {
-                Step::park(Reason::Exhausted, &failure.error, Some(counted))
-            } else {
-                Action::Wait.after(settings.retry.pause(attempts)).reporting(Outcome::Retry)
-            }
+        StepResult::Settled(outcome) => Step::acknowledge(*outcome),
+        StepResult::Suspect => {
+            history.alone = true;
+            Step::new(Action::Wait)
         }
-        (StepResult::Handled, Action::Store(Some(failure))) if failure.cause == Cause::Poison => {
-            Step::park(Reason::Poison, &failure.error, None)
+        StepResult::Conflict(_) if history.conflicts < FREE_CONFLICTS => {
+            history.conflicts += 1;
+            history.alone |= history.conflicts >= CONFLICTS_BEFORE_ALONE;
+            Action::Wait.after(AFTER_CONFLICT.pause(history.conflicts))
         }
-        (StepResult::Handled, _) => Step::acknowledge(Outcome::Duplicate),
-        // Another process may handle the predecessor. After `early_wait`, the handler is asked about the gap.
-        (StepResult::Early, _) => Action::WaitForPredecessor.after(ONE_SECOND),
-        (StepResult::Contended, _) => Action::Wait.after(WHILE_CONTENDED),
-        (StepResult::Gap(error), _) => Step::park(Reason::Early, error, None),
-        (StepResult::Mismatch, _) => Step::park(Reason::Mismatch, MISMATCH, None),
-        (StepResult::Invalid(error), _) => Step::park(Reason::Poison, error, None),
-        (StepResult::BadProperty(error), _) => Step::park(Reason::BadProperty, error, None),
-        (StepResult::Crashed(error, counted), _) => Step::park(Reason::Exhausted, error, Some(counted)),
-        (StepResult::Unparkable(error), _) => {
+        // This is probably an outage. The handler is blamed if it recurs while the database works.
+        StepResult::Lost(_) if history.lost_at != Some(outages) && !may_cause_outages => {
+            history.lost_at = Some(outages);
+            Action::Wait.after(backoff.pause(1))
+        }
+        StepResult::Lost(error) | StepResult::TimedOut(error) => {
+            after_failure(settings, history, Cause::Lost, error)
+        }
+        StepResult::Failed { error, .. } | StepResult::Conflict(error) => {
+            after_failure(settings, history, Cause::Failed, error)
+        }
+        StepResult::Poison { error, .. } => Step::store(Cause::Poison, error),
+        StepResult::Locked(_) | StepResult::Crowded(_) => {
+            Step { problem: last_step.problem.clone().filter(Problem::is_full), ..last.after(ONE_SECOND) }
+        }
+        StepResult::Outage(error) => {
+            history.lost_at = None;
             history.outages = history.outages.saturating_add(1);
-            last.after(settings.retry.pause(history.outages)).not_ready(NotReady::Parking, error)
+            // A lost connection that cannot be stored was part of this outage.
+            let is_excused =
+                last.failure().is_some_and(|failure| failure.cause == Cause::Lost && !may_cause_outages);
+            let action = if is_excused { &Action::Wait } else { last };
+            action.after(backoff.pause(history.outages)).not_ready(NotReady::Database, error)
         }
-        (StepResult::Parked, Action::Park(rejection)) => Step::acknowledge(rejection.reason.outcome()),
-        _ => unreachable!("{result:?} cannot follow {last:?} without retry_for"),
+        _ => set_aside(last, history, result),
     }
 }
 
-fn deferring(last: &Action, history: &mut History, result: &StepResult) -> Step {
+fn after_failure(settings: &Settings, history: &mut History, cause: Cause, error: &str) -> Step {
+    history.failures = history.failures.saturating_add(1);
+    if history.in_place && history.failures < settings.attempts {
+        Action::Wait.after(settings.retry.pause(history.failures)).reporting(Outcome::Retry)
+    } else {
+        Step::store(cause, error)
+    }
+}
+
+/// Decides about a message that cannot be handled now. `inbox_deferred.sql` decides when it is retried or stops.
+fn set_aside(last: &Action, history: &mut History, result: &StepResult) -> Step {
     match (result, last.failure().map(|failure| failure.cause)) {
         (StepResult::Behind, _) => Step::new(Action::Store(None)),
+        (StepResult::Worn, _) => Step::store(Cause::Redelivered, WORN),
         (StepResult::Early, _) => Step::store(Cause::Early, EARLY),
         // Unlike a failure, this reason needs no lock that the other transaction may have.
         (StepResult::Contended, _) => Step::store(Cause::Early, CONTENDED),
         (StepResult::Mismatch, _) => Step::store(Cause::Mismatch, MISMATCH),
         (StepResult::Invalid(error), _) => Step::store(Cause::Poison, error),
         (StepResult::BadProperty(error), _) => Step::store(Cause::BadProperty, error),
-        (StepResult::Crashed(error, _), _) => Step::store(Cause::Crashed, error),
+        (StepResult::Crashed(error), _) => Step::store(Cause::Crashed, error),
         (StepResult::Interrupted, _) => Step::new(Action::Store(last.failure().cloned())),
         (StepResult::Full, _) => last.after(ONE_SECOND).not_ready(NotReady::Full, FULL),
         (StepResult::Hold, _) => {
@@ -213,6 +168,6 @@ fn deferring(last: &Action, history: &mut History, result: &StepResult) -> Step 
         }
         (StepResult::Retrying | StepResult::Blocked, _) => Step::acknowledge(Outcome::Deferred),
         (StepResult::Stopped, _) => Step::acknowledge(Outcome::Stopped),
-        _ => unreachable!("{result:?} cannot follow {last:?} with retry_for"),
+        _ => unreachable!("{result:?} cannot follow {last:?}"),
     }
 }

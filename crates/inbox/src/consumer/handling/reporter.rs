@@ -8,9 +8,9 @@ use tokio::time::Instant;
 use tracing::{debug, error, warn};
 
 use super::job::Job;
-use super::policy::{CONTENDED, FULL};
+use super::policy::{CONTENDED, FULL, WORN};
 use super::result::StepResult;
-use super::step::Action;
+use super::step::{Action, Cause};
 use crate::consumer::event::Event;
 use crate::consumer::outcome::Outcome;
 use crate::consumer::telemetry::counters::ConsumerMetrics;
@@ -35,7 +35,7 @@ impl Reporter {
     pub(crate) fn report(&self, job: &Job, last: &Action, result: &StepResult) {
         let event = &job.event;
         self.count(job, result);
-        self.log(event, last, result);
+        self.log(job, last, result);
         if let (Some(listener), Some(outcome)) = (&self.listener, job.step.outcome)
             && catch_unwind(AssertUnwindSafe(|| listener(event, outcome, job.duration))).is_err()
         {
@@ -52,7 +52,6 @@ impl Reporter {
         match result {
             StepResult::Early => metrics.early.increment(),
             StepResult::Mismatch => metrics.mismatches.increment(),
-            StepResult::Parked => metrics.parked.increment(),
             StepResult::Retrying | StepResult::Blocked | StepResult::Stopped if !job.history.is_retry => {
                 metrics.deferred.increment();
             }
@@ -70,15 +69,12 @@ impl Reporter {
         }
     }
 
-    /// A failure is logged when it has been stored, together with what has become of the message.
-    fn log(&self, event: &Event, last: &Action, result: &StepResult) {
+    /// A failure is logged together with what has become of the message.
+    fn log(&self, job: &Job, last: &Action, result: &StepResult) {
+        let event = &job.event;
         let (message_id, aggregate) = (&event.message_id, event.aggregate());
-        let (reason, error) = match last {
-            Action::Store(Some(failure)) => Some((failure.cause.reason(), &failure.error)),
-            Action::Park(rejection) => Some((rejection.reason.outcome().as_str(), &rejection.error)),
-            _ => None,
-        }
-        .unzip();
+        let failure = last.failure().filter(|failure| failure.cause != Cause::Redelivered);
+        let (reason, error) = failure.map(|failure| (failure.cause.reason(), &failure.error)).unzip();
         match result {
             StepResult::Settled(Outcome::Stale) => warn!(
                 message_id,
@@ -87,9 +83,18 @@ impl Reporter {
                 "the message is stale and was not handled: its aggregate is already past its sequence number"
             ),
             StepResult::Settled(outcome) => debug!(message_id, aggregate, "{outcome}"),
+            StepResult::Failed { error, .. }
+            | StepResult::Conflict(error)
+            | StepResult::Lost(error)
+            | StepResult::TimedOut(error)
+                if job.step.outcome == Some(Outcome::Retry) =>
+            {
+                warn!(message_id, aggregate, error, "failure {}", job.history.failures);
+            }
+            StepResult::Worn => warn!(message_id, aggregate, "deferring the message: {WORN}"),
             StepResult::Conflict(error) => debug!(message_id, aggregate, "conflict: {error}"),
             StepResult::Lost(error) => warn!(message_id, aggregate, "lost the database connection: {error}"),
-            StepResult::Outage(error) | StepResult::Unparkable(error) => {
+            StepResult::Outage(error) => {
                 warn!(message_id, aggregate, "message delayed by an outage: {error}");
             }
             StepResult::Locked(error) => warn!(message_id, aggregate, "waiting for a lock: {error}"),
@@ -97,7 +102,6 @@ impl Reporter {
             StepResult::Crowded(error) => {
                 warn!(message_id, aggregate, "waiting for a database connection: {error}");
             }
-            StepResult::Counted(failed) => warn!(message_id, aggregate, error, "failure {}", failed.attempts),
             StepResult::Retrying | StepResult::Blocked if error.is_some() => {
                 warn!(message_id, aggregate, reason, error, "deferred for a retry");
             }
@@ -107,9 +111,8 @@ impl Reporter {
                 aggregate,
                 reason,
                 error,
-                "the message is stopped and waits for an operator: see `postrider inbox list`"
+                "the message is stopped and waits for an operator: `postrider inbox list` shows the reason"
             ),
-            StepResult::Parked => error!(message_id, aggregate, reason, error, "parked"),
             StepResult::Full => {
                 let last =
                     self.last_full.lock().unwrap_or_else(PoisonError::into_inner).replace(Instant::now());

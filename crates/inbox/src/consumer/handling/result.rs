@@ -2,7 +2,6 @@
 
 use crate::consumer::errors::{BoxError, Crowded, describe};
 use crate::consumer::outcome::Outcome;
-use crate::inbox::Failed;
 
 /// How an attempt or a step has ended. A text describes the error.
 #[derive(Debug)]
@@ -13,8 +12,6 @@ pub(crate) enum StepResult {
     // An attempt has ended before the handler.
     /// A lower sequence number is missing.
     Early,
-    /// That number has not arrived in time, and the handler does not skip it.
-    Gap(String),
     /// The id was handled with another body.
     Mismatch,
     /// The id, the sequence number or the stored form is unusable.
@@ -23,24 +20,20 @@ pub(crate) enum StepResult {
     BadProperty(String),
     /// The aggregate has deferred messages.
     Behind,
+    /// The message has been delivered so often that a few more crashes would make the broker drop it.
+    Worn,
     /// A process died while this handler and others were running.
     Suspect,
     /// Crashes have used up the attempts.
-    Crashed(String, Failed),
+    Crashed(String),
     /// Another transaction holds the message or its aggregate.
     Contended,
 
     // An attempt was rolled back.
     /// The handler failed, and another attempt may succeed.
-    Failed {
-        error: String,
-        is_unique_violation: bool,
-    },
+    Failed { error: String, is_unique_violation: bool },
     /// The handler has given up or ended the transaction.
-    Poison {
-        error: String,
-        is_unique_violation: bool,
-    },
+    Poison { error: String, is_unique_violation: bool },
     /// A serialization failure or a deadlock occurred.
     Conflict(String),
     /// The handler lost its connection.
@@ -51,8 +44,6 @@ pub(crate) enum StepResult {
     Interrupted,
 
     // Storing has ended.
-    /// The inbox has counted the failure.
-    Counted(Failed),
     /// The message is completed, so there is nothing to store.
     Handled,
     /// The message is deferred, and will be tried again.
@@ -67,10 +58,6 @@ pub(crate) enum StepResult {
     Hold,
     /// Another transaction has locked the aggregate.
     Locked(String),
-
-    // Parking has ended.
-    Parked,
-    Unparkable(String),
 
     /// An attempt or a step could not use the database.
     Outage(String),

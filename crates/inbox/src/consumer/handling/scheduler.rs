@@ -1,9 +1,9 @@
 //! Chooses the next message to handle, keeping each aggregate in order.
 //!
-//! Each aggregate has a FIFO queue and at most one message in progress. Messages that arrived ahead of their
-//! sequence number wait separately. Among aggregates, the oldest delivery goes first, so that none starves.
+//! Each aggregate has a FIFO queue and at most one message in progress. Among aggregates, the oldest
+//! delivery goes first, so that none starves.
 
-use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
+use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,11 +20,13 @@ pub(crate) struct Batches {
     pub(crate) wait: Duration,
 }
 
-/// The unit of ordering: an aggregate, or the delivery tag of a message without one.
+/// The unit of ordering: an aggregate, or the delivery tag of a message without one. With one worker, all such
+/// messages stay behind each other.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Key {
     Aggregate(String),
     Alone(u64),
+    InPlace,
 }
 
 /// An unacknowledged message.
@@ -34,8 +36,6 @@ pub(crate) struct Delivery {
     pub(crate) job: Job,
     /// When the message was received.
     pub(crate) since: Instant,
-    /// When a claim first returned `early`.
-    pub(crate) early_since: Option<Instant>,
     /// Whether the message may join a batch. That ends when a transaction reaches it.
     pub(crate) batchable: bool,
     /// Whether it was left over from a batch, so that it does not wait for another to fill.
@@ -43,17 +43,12 @@ pub(crate) struct Delivery {
 }
 
 impl Delivery {
-    pub(crate) fn new(tag: u64, event: Arc<Event>, now: Instant) -> Self {
+    pub(crate) fn new(tag: u64, event: Arc<Event>, serial: bool, now: Instant) -> Self {
         // A redelivered message may have caused a crash, which must be attributed to it alone.
         let batchable = !event.redelivered && event.not_utf8().is_none() && !event.has_invalid_sequence();
-        Self {
-            tag,
-            job: Job::new(event, None, now),
-            since: now,
-            early_since: None,
-            batchable,
-            left_over: false,
-        }
+        let mut job = Job::new(event, None, now);
+        job.history.in_place = serial && job.event.aggregate().is_none();
+        Self { tag, job, since: now, batchable, left_over: false }
     }
 
     /// Whether it could not be stored, because the deferred messages are at their limit.
@@ -62,7 +57,8 @@ impl Delivery {
     }
 
     pub(crate) fn key(&self) -> Key {
-        self.job.event.aggregate().map_or(Key::Alone(self.tag), Key::Aggregate)
+        let unnamed = if self.job.history.in_place { Key::InPlace } else { Key::Alone(self.tag) };
+        self.job.event.aggregate().map_or(unnamed, Key::Aggregate)
     }
 }
 
@@ -79,7 +75,6 @@ pub(crate) enum Batch {
 struct AggregateQueue {
     busy: bool,
     queue: VecDeque<Delivery>,
-    held: BTreeMap<i64, Delivery>,
 }
 
 #[derive(Debug, Default)]
@@ -88,8 +83,6 @@ pub(crate) struct Scheduler {
     /// The aggregate and arrival time of each waiting message, by delivery tag. The first entry is usually the next
     /// to be handled, so a large prefetch does not slow the search down.
     waiting: BTreeMap<u64, (Key, Instant)>,
-    /// The aggregates that hold early messages.
-    with_gaps: HashSet<Key>,
 }
 
 impl Scheduler {
@@ -99,8 +92,7 @@ impl Scheduler {
         self.aggregates.entry(key).or_default().queue.push_back(delivery);
     }
 
-    /// Takes the next message that is due. Its aggregate stays busy until the message is settled, rescheduled
-    /// or held.
+    /// Takes the next message that is due. Its aggregate stays busy until the message is settled or rescheduled.
     pub(crate) fn next(&mut self, now: Instant) -> Option<(Key, Delivery)> {
         // If nothing is due, a few busy aggregates may have many waiting messages. This avoids visiting them all.
         if self.aggregates.values().all(|aggregate| aggregate.next(now).is_none()) {
@@ -112,11 +104,8 @@ impl Scheduler {
             .find_map(|(tag, (key, _))| (self.aggregates[key].next(now)?.tag == *tag).then_some(*tag))?;
         let (key, _) = self.waiting.remove(&tag)?;
         let aggregate = self.aggregate(&key);
-        let delivery = Delivery { batchable: false, ..aggregate.take_next(now)? };
+        let delivery = Delivery { batchable: false, ..aggregate.queue.pop_front()? };
         aggregate.busy = true;
-        if aggregate.held.is_empty() {
-            self.with_gaps.remove(&key);
-        }
         Some((key, delivery))
     }
 
@@ -131,7 +120,7 @@ impl Scheduler {
             let position = taken.entry(key).or_default();
             let next = if *position == 0 { aggregate.next(now) } else { aggregate.queue.get(*position) };
             let Some(delivery) = next.filter(|delivery| delivery.tag == *tag) else { continue };
-            if delivery.batchable && aggregate.held.is_empty() && tags.len() < limits.size {
+            if delivery.batchable && tags.len() < limits.size {
                 *position += 1;
                 may_grow &= !delivery.left_over;
                 tags.push(*tag);
@@ -158,38 +147,23 @@ impl Scheduler {
     }
 
     /// Frees the aggregates of a batch whose first `committed` messages are settled. The others are queued again.
-    pub(crate) fn finish_batch(&mut self, batch: Vec<Delivery>, committed: usize, now: Instant) {
+    pub(crate) fn finish_batch(&mut self, batch: Vec<Delivery>, committed: usize) {
         let mut by_aggregate = HashMap::<Key, Vec<Delivery>>::new();
         for (index, delivery) in batch.into_iter().enumerate() {
             by_aggregate.entry(delivery.key()).or_default().extend((index >= committed).then_some(delivery));
         }
         for (key, remaining) in by_aggregate {
             if remaining.is_empty() {
-                self.settled(&key, now);
+                self.settled(&key);
             } else {
                 self.reschedule(&key, remaining);
             }
         }
     }
 
-    /// Takes the messages of an aggregate whose gap has lasted for `wait`. The aggregate stays busy until
-    /// they are rescheduled.
-    pub(crate) fn next_gap(&mut self, now: Instant, wait: Duration) -> Option<(Key, Vec<Delivery>)> {
-        let is_due = |key: &&Key| self.aggregates[*key].gap_at(wait).is_some_and(|at| at <= now);
-        let key = self.with_gaps.iter().find(is_due)?.clone();
-        self.with_gaps.remove(&key);
-        let aggregate = self.aggregate(&key);
-        aggregate.busy = true;
-        let deliveries: Vec<_> = std::mem::take(&mut aggregate.held).into_values().collect();
-        for delivery in &deliveries {
-            self.waiting.remove(&delivery.tag);
-        }
-        Some((key, deliveries))
-    }
-
-    /// The next time at which a retry or a gap is due.
-    pub(crate) fn deadline(&self, early_wait: Duration) -> Option<Instant> {
-        self.aggregates.values().filter_map(|aggregate| aggregate.deadline(early_wait)).min()
+    /// The next time at which a retry is due.
+    pub(crate) fn deadline(&self) -> Option<Instant> {
+        self.aggregates.values().filter_map(AggregateQueue::deadline).min()
     }
 
     /// When the oldest waiting message was received.
@@ -197,15 +171,11 @@ impl Scheduler {
         self.waiting.first_key_value().map(|(_, (_, since))| *since)
     }
 
-    /// Finishes the aggregate's current message. The first early message is retried at once, since it may now
-    /// be next.
-    pub(crate) fn settled(&mut self, key: &Key, now: Instant) {
+    /// Finishes the aggregate's current message.
+    pub(crate) fn settled(&mut self, key: &Key) {
         let aggregate = self.aggregate(key);
         aggregate.busy = false;
-        if let Some(mut early) = aggregate.held.first_entry() {
-            early.get_mut().job.due = now;
-        }
-        if aggregate.queue.is_empty() && aggregate.held.is_empty() {
+        if aggregate.queue.is_empty() {
             self.aggregates.remove(key);
         }
     }
@@ -220,21 +190,6 @@ impl Scheduler {
         }
     }
 
-    /// Holds a message that arrived early. A message that was held under the same sequence number is queued for
-    /// another try.
-    pub(crate) fn hold(&mut self, key: &Key, mut delivery: Delivery, now: Instant) {
-        self.waiting.insert(delivery.tag, (key.clone(), delivery.since));
-        self.with_gaps.insert(key.clone());
-        let aggregate = self.aggregate(key);
-        aggregate.busy = false;
-        delivery.early_since.get_or_insert(now);
-        if let Some(displaced) =
-            aggregate.held.insert(delivery.job.event.aggregate_seq.unwrap_or_default(), delivery)
-        {
-            aggregate.queue.push_front(displaced);
-        }
-    }
-
     fn aggregate(&mut self, key: &Key) -> &mut AggregateQueue {
         self.aggregates.get_mut(key).expect("an aggregate with an unsettled message has a queue")
     }
@@ -242,43 +197,14 @@ impl Scheduler {
 
 impl AggregateQueue {
     fn next(&self, now: Instant) -> Option<&Delivery> {
-        if self.busy {
-            return None;
-        }
-        self.next_held(now).or_else(|| self.queue.front().filter(|delivery| delivery.job.due <= now))
+        self.queue.front().filter(|delivery| !self.busy && delivery.job.due <= now)
     }
 
-    fn take_next(&mut self, now: Instant) -> Option<Delivery> {
-        if self.next_held(now).is_some() {
-            self.held.pop_first().map(|(_, delivery)| delivery)
-        } else if self.next(now).is_some() {
-            self.queue.pop_front()
-        } else {
-            None
-        }
-    }
-
-    fn next_held(&self, now: Instant) -> Option<&Delivery> {
-        self.held.first_key_value().map(|(_, delivery)| delivery).filter(|delivery| delivery.job.due <= now)
-    }
-
-    /// When the gap times out. It cannot while a queued message may still fill it.
-    fn gap_at(&self, wait: Duration) -> Option<Instant> {
-        let (first, delivery) = self.held.first_key_value()?;
-        let fills_gap =
-            |delivery: &Delivery| delivery.job.event.aggregate_seq.is_some_and(|seq| seq < *first);
-        (!self.busy && !self.queue.iter().any(fills_gap))
-            .then(|| delivery.early_since.unwrap_or(delivery.since) + wait)
-    }
-
-    fn deadline(&self, early_wait: Duration) -> Option<Instant> {
-        if self.busy {
-            return None;
-        }
+    fn deadline(&self) -> Option<Instant> {
         // A new message needs no timer: it starts at once, or waits for its batch to fill.
-        let retry =
-            self.queue.front().filter(|delivery| !delivery.batchable).map(|delivery| delivery.job.due);
-        let early = self.held.first_key_value().map(|(_, delivery)| delivery.job.due);
-        [retry, early, self.gap_at(early_wait)].into_iter().flatten().min()
+        self.queue
+            .front()
+            .filter(|delivery| !self.busy && !delivery.batchable)
+            .map(|delivery| delivery.job.due)
     }
 }

@@ -1,10 +1,8 @@
 //! What the policy tells the runner.
 
 use super::backoff::Pause;
-use super::rejection::{Reason, Rejection};
 use crate::consumer::outcome::Outcome;
 use crate::consumer::telemetry::status::{NotReady, Problem};
-use crate::inbox::Failed;
 
 /// What the runner does next with a message.
 #[derive(Clone, Debug, Default)]
@@ -24,11 +22,8 @@ pub(crate) enum Action {
     /// Make an attempt after the pause.
     #[default]
     Wait,
-    /// Like `Wait`, but other messages of the aggregate go first, because one of them may be the missing one.
-    WaitForPredecessor,
-    /// Count the failure, defer the message or settle its retry.
+    /// Defer the message or settle its retry.
     Store(Option<Failure>),
-    Park(Rejection),
 }
 
 /// Why a message was not handled.
@@ -48,6 +43,7 @@ pub(crate) enum Cause {
     BadProperty,
     Crashed,
     Mismatch,
+    Redelivered,
 }
 
 impl Step {
@@ -61,13 +57,6 @@ impl Step {
 
     pub(crate) fn store(cause: Cause, error: &str) -> Self {
         Self::new(Action::Store(Some(Failure { cause, error: error.to_owned() })))
-    }
-
-    pub(crate) fn park(reason: Reason, error: &str, counted: Option<&Failed>) -> Self {
-        // A poison message has had one attempt, even if the inbox could not count it.
-        let attempts = counted.map_or(i32::from(reason == Reason::Poison), |failed| failed.attempts);
-        let first_failed_at = counted.map(|failed| failed.first_at);
-        Self::new(Action::Park(Rejection { reason, error: error.to_owned(), attempts, first_failed_at }))
     }
 
     pub(crate) fn reporting(self, outcome: Outcome) -> Self {
@@ -99,6 +88,7 @@ impl Cause {
             Self::Poison | Self::BadProperty => "poison",
             Self::Crashed => "crashed",
             Self::Mismatch => "mismatch",
+            Self::Redelivered => "redelivered",
         }
     }
 }

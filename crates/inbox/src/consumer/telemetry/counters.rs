@@ -14,7 +14,6 @@ pub struct ConsumerMetrics {
     pub(crate) early: ReadableCounter,
     pub(crate) stale: ReadableCounter,
     pub(crate) retries: ReadableCounter,
-    pub(crate) parked: ReadableCounter,
     pub(crate) unique_violations: ReadableCounter,
     pub(crate) deferred: ReadableCounter,
     pub(crate) stopped: ReadableCounter,
@@ -41,8 +40,8 @@ pub struct Counts {
     pub stale: u64,
     /// Failures that are followed by another attempt.
     pub retries: u64,
-    /// Messages parked.
-    pub parked: u64,
+    /// Times that a message was stopped to wait for an operator.
+    pub stopped: u64,
     /// Handler failures on a unique constraint, often a duplicate under another id.
     pub unique_violations: u64,
     /// Messages being handled now.
@@ -87,7 +86,6 @@ impl ConsumerMetrics {
                 "postrider_inbox_retries_total",
                 "Failures that are followed by another attempt.",
             ),
-            parked: counter("postrider_inbox_parked_total", "Messages parked."),
             unique_violations: counter(
                 "postrider_inbox_unique_violations_total",
                 "Handler failures on a unique constraint, often a duplicate under another id.",
@@ -119,7 +117,7 @@ impl ConsumerMetrics {
             early: self.early.get(),
             stale: self.stale.get(),
             retries: self.retries.get(),
-            parked: self.parked.get(),
+            stopped: self.stopped.get(),
             unique_violations: self.unique_violations.get(),
             in_progress: u64::from(self.deliveries_in_progress.load(Relaxed))
                 + u64::from(self.retries_in_progress.load(Relaxed)),

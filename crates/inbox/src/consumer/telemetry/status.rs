@@ -33,8 +33,6 @@ pub enum NotReady {
     Broker,
     /// It cannot reach the database or use the inbox.
     Database,
-    /// It cannot publish a message to the parking queue.
-    Parking,
     /// Its deferred messages have reached their limit.
     Full,
     /// It has been asked to stop.
@@ -215,7 +213,6 @@ impl NotReady {
             Self::Starting => "starting",
             Self::Broker => "broker",
             Self::Database => "database",
-            Self::Parking => "parking",
             Self::Full => "full",
             Self::Stopped => "stopped",
         }

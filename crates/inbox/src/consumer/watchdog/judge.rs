@@ -17,12 +17,12 @@
 //! The rules have three aims, in this order: no message reaches a delivery limit, a healthy process takes over, and the
 //! queue keeps a consumer.
 //!
-//! | A loop that cannot use the database | With `retry_for` | Without `retry_for` |
-//! | --- | --- | --- |
-//! | It holds no messages. | It unsubscribes at the deadline, so that it is not given the messages of another process. | The same, unless it is the queue's only consumer. |
-//! | It holds messages. | It unsubscribes 10 s after the deadline. | The same. |
-//! | It has unsubscribed, and the queue has no consumer. | It waits for the database, so the first process that recovers gets the queue. | It subscribes again a second later, although it cannot work yet. |
-//! | It is given messages that were already requeued in this outage. | It keeps them, to save their deliveries. If it sees another process subscribe, it waits for the deadline and 10 s again, and then unsubscribes. | The same. |
+//! | A loop that cannot use the database | What it does |
+//! | --- | --- |
+//! | It holds no messages. | It unsubscribes at the deadline, so that it is not given the messages of another process. |
+//! | It holds messages. | It unsubscribes 10 s after the deadline. |
+//! | It has unsubscribed, and the queue has no consumer. | It waits for the database, so the first process that recovers gets the queue. |
+//! | It is given messages that were already requeued in this outage. | It keeps them, to save their deliveries. If it sees another process subscribe, it waits for the deadline and 10 s again, and then unsubscribes. |
 //!
 //! Partitions have no delivery limit. A loop subscribes to them again if they have no consumer, and keeps offering
 //! their messages to other processes until one can work.
@@ -93,10 +93,6 @@ pub(crate) struct Peers {
     pub(crate) redelivered_ago: Duration,
     /// Whether the queue has partitions, which have no delivery limit.
     pub(crate) partitions: bool,
-    /// Whether the loops have `retry_for`.
-    pub(crate) defers: bool,
-    /// Whether the broker shows no consumer besides this loop.
-    pub(crate) alone: bool,
 }
 
 /// A handler or a commit is aborted only if the server has shown that no answer will come.
@@ -145,12 +141,12 @@ pub(crate) fn is_overdue(unable: Duration, deadline: Duration, holds: bool) -> b
 /// Whether a loop that has been unable to work for so long gives up its subscription.
 pub(crate) fn must_resign(unable: Duration, deadline: Duration, holds: bool, peers: Peers) -> bool {
     // A message that arrives this late was probably given up in the same outage, by this loop or another.
-    // With `retry_for`, that does not apply to a standby that was about to leave.
-    let late = deadline + if peers.defers { HEAD_START / 2 } else { Duration::ZERO };
+    // That does not apply to a standby that was about to leave.
+    let late = deadline + HEAD_START / 2;
     let was_passed_on =
         unable.saturating_sub(peers.redelivered_ago) >= late && peers.redelivered_ago <= peers.joined_ago;
     // An idle loop that has subscribed during the outage is there because nobody else was.
-    let is_last = peers.joined_ago < unable || (peers.alone && !peers.defers);
+    let is_last = peers.joined_ago < unable;
     let must_stay = if holds { was_passed_on && !peers.partitions } else { is_last };
     is_overdue(unable.min(peers.joined_ago), deadline, holds) && !must_stay
 }
@@ -158,8 +154,8 @@ pub(crate) fn must_resign(unable: Duration, deadline: Duration, holds: bool, pee
 /// Whether a loop that has left, and still cannot work, returns to a queue that has no consumer.
 ///
 /// It would then keep its messages, and so block a standby that recovers first. Only partitions move on.
-pub(crate) fn may_return(defers: bool, partitions: bool) -> bool {
-    !defers || partitions
+pub(crate) fn may_return(partitions: bool) -> bool {
+    partitions
 }
 
 #[cfg(test)]
@@ -195,7 +191,7 @@ mod tests {
     #[test]
     fn a_loop_returns_only_where_it_may() {
         for case in cases("return") {
-            let returns = may_return(case["defers"] == true, case["partitions"] == true);
+            let returns = may_return(case["partitions"] == true);
             assert_eq!(case["expect"], returns, "{}", case["name"]);
         }
     }
@@ -208,8 +204,6 @@ mod tests {
                 joined_ago: seconds("joined_ago_s"),
                 redelivered_ago: seconds("redelivered_ago_s"),
                 partitions: case["partitions"] == true,
-                defers: case["defers"] == true,
-                alone: case["alone"] == true,
             };
             let resigns =
                 must_resign(seconds("unable_s"), Duration::from_secs(35), case["holds"] == true, peers);

@@ -1,19 +1,15 @@
 //! Misbehaving handlers and unstorable values must neither lose a message nor block it forever.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 use std::time::Duration;
 
 use anyhow::Result;
 use postrider_inbox::Inbox;
-use postrider_inbox::consumer::{
-    BoxError, Connect, Database, Event, Gap, GapAnswer, Handle, HandleError, Urls,
-};
-use testenv::{Sql, eventually};
-use tokio::sync::Notify;
+use postrider_inbox::consumer::{BoxError, Connect, Database, Event, Handle, HandleError, Urls};
+use testenv::Sql;
 use tokio_postgres::Transaction;
 
-use super::fixture::{LIMIT, TestEnv, message, sequenced};
+use super::fixture::{TestEnv, message};
 
 /// Runs a statement that never finishes.
 struct Endless;
@@ -29,55 +25,14 @@ impl Handle for Endless {
 async fn handler_timeout_cancels_the_statement_and_counts_as_an_attempt() -> Result<()> {
     let mut env = TestEnv::new("loop endless").await?;
     env.settings.handle_limit = Duration::from_secs(1);
-    env.settings.attempts = 3;
     env.publish(vec![message("E-1", "good")]).await?;
-    let running = env.run(Endless);
-    let parked = env.parked().await?;
-    assert_eq!(parked.text("inbox_parked_reason"), Some("exhausted"));
-    assert_eq!(parked.text("inbox_parked_error"), Some("it was not handled within 1s"));
+    let running = env.run_without_retries(Endless);
+    assert_eq!(env.stopped("E-1").await?, "failed: it was not handled within 1s");
     running.stop().await?;
     let sleeping = "select count(*) from pg_stat_activity where datname = current_database()
         and query like '%pg_sleep(100000)' and state = 'active'";
     env.wait_number(sleeping, 0).await?;
     assert_eq!(env.queue.left().await?, 0);
-    Ok(())
-}
-
-/// Keeps handling a message until the gap hook has panicked, and counts its calls.
-struct Panics {
-    calls: Arc<AtomicU32>,
-    panicked: Arc<Notify>,
-}
-
-impl Handle for Panics {
-    async fn handle(&self, _: &Event, _: &Transaction<'_>) -> Result<(), HandleError> {
-        self.calls.fetch_add(1, Relaxed);
-        self.panicked.notified().await;
-        Ok(())
-    }
-
-    async fn gap(&self, _: &Gap) -> GapAnswer {
-        self.panicked.notify_one();
-        panic!("the hook's own bug")
-    }
-}
-
-#[tokio::test]
-async fn panic_in_the_gap_hook_does_not_interrupt_handlers() -> Result<()> {
-    let mut env = TestEnv::new("loop gap panic").await?;
-    env.settings.check_sequence = true;
-    env.settings.early_wait = Duration::from_millis(200);
-    env.publish(vec![message("E-1", "good")]).await?;
-    let (calls, panicked) = (Arc::default(), Arc::default());
-    let hook = Panics { calls: Arc::clone(&calls), panicked };
-    let running = env.run_as(Inbox::new("worker").start_at_one(), env.urls.clone(), hook);
-    eventually("the work to begin", LIMIT, async || Ok((calls.load(Relaxed) == 1).then_some(()))).await?;
-    env.publish(vec![sequenced("o1", 2, "good")]).await?;
-    running.wait("the work to be done", |counts| counts.handled == 1).await?;
-    running.wait("the gap to stay", |counts| counts.early >= 3).await?;
-    running.stop().await?;
-    assert_eq!(calls.load(Relaxed), 1);
-    assert_eq!(env.queue.left().await?, 1);
     Ok(())
 }
 
@@ -99,18 +54,12 @@ async fn unencodable_error_text_counts_as_an_attempt() -> Result<()> {
     );
     env.sql.batch_execute(&create).await?;
     env.urls.database = env.scope.addresses().admin_url(&name);
-    let latin = Sql::connect(&env.urls.database).await?;
-    latin.batch_execute(postrider_inbox::INBOX_SQL).await?;
-    env.settings.attempts = 3;
+    env.sql = Sql::connect(&env.urls.database).await?;
+    env.sql.batch_execute(postrider_inbox::INBOX_SQL).await?;
     env.publish(vec![message("E-1", "good")]).await?;
-    let running = env.run(NonLatinError);
-    let parked = env.parked().await?;
-    assert_eq!(parked.text("inbox_parked_reason"), Some("exhausted"));
-    assert_eq!(parked.text("inbox_parked_error"), Some("no paper \u{2192} no report"));
-    running.stop().await?;
-    let row = latin.query_one("select attempts, last_error from postrider.inbox", &[]).await?;
-    assert_eq!((row.get::<_, i32>(0), row.get::<_, &str>(1)), (3, "no paper ? no report"));
-    Ok(())
+    let running = env.run_without_retries(NonLatinError);
+    assert_eq!(env.stopped("E-1").await?, "failed: no paper ? no report");
+    running.stop().await.map(drop)
 }
 
 /// An error that is its own source, and that may panic when it is displayed.
@@ -165,7 +114,7 @@ async fn faults_in_errors_and_in_connecting_do_not_end_the_loop() -> Result<()> 
     let running = env.run_as(Inbox::new("worker"), connect, ReturnsFaultyErrors);
     for (kind, error) in [("cycle", "a cycle"), ("panics", "the handler's error panicked: no text")] {
         env.publish(vec![message(kind, kind)]).await?;
-        assert_eq!(env.parked().await?.text("inbox_parked_error"), Some(error));
+        assert_eq!(env.stopped(kind).await?, format!("poison: {error}"));
     }
     running.stop().await.map(drop)
 }

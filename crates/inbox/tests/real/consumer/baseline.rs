@@ -15,7 +15,7 @@ async fn verdicts(env: &mut TestEnv, inbox: &Inbox, aggregate: &str) -> Result<V
 
 #[tokio::test]
 async fn the_helpers_set_the_baseline_unless_it_is_fixed() -> Result<()> {
-    let mut env = TestEnv::without_parking("helper baseline").await?;
+    let mut env = TestEnv::new("helper baseline").await?;
     let failed = |aggregate| Message::new("E-5").sequence(aggregate, 5);
     let (inbox, strict) = (Inbox::new("worker"), Inbox::new("strict").start_at_one());
     inbox.record_failure(&env.sql, failed("a"), "no paper").await?;

@@ -62,8 +62,8 @@ async fn each_outcome_is_reported_once_even_if_the_listener_panics() -> Result<(
         sequenced("o", 1, "good"),
         sequenced("o", 1, "good"),
         renamed("late", sequenced("o", 1, "good")),
-        sequenced("o", 2, "twice"),
-        renamed("o-2", sequenced("o", 3, "good")),
+        renamed("o-1", sequenced("o", 2, "good")),
+        sequenced("o", 2, "panic"),
         sequenced("o", 3, "poison"),
     ])
     .await?;
@@ -77,14 +77,14 @@ async fn each_outcome_is_reported_once_even_if_the_listener_panics() -> Result<(
             assert_ne!(outcome, Outcome::Stale, "the listener's own bug");
         });
     let running = Running::start(consumer);
-    running.wait("two parked messages", |counts| counts.parked == 2).await?;
+    running.wait("two stopped messages", |counts| counts.stopped == 2).await?;
     running.stop().await?;
     let (lines, times): (Vec<_>, Vec<_>) = reported.lock().expect("lock").drain(..).unzip();
     assert_eq!(
         lines.join(", "),
-        "o-1 process, o-1 duplicate, late stale, o-2 retry, o-2 retry, o-2 process, o-2 mismatch, o-3 poison"
+        "o-1 process, o-1 duplicate, late stale, o-1 stopped, o-2 retry, o-3 deferred, o-2 process, o-3 stopped"
     );
-    assert!(times[5] >= delay, "{times:?}");
+    assert!(times[6] >= delay, "{times:?}");
     Ok(())
 }
 

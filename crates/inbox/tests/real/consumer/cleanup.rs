@@ -106,17 +106,14 @@ async fn faults_of_the_cleanup_keep_the_handlers_error() -> Result<()> {
     let _recorder = metrics::set_default_local_recorder(&fault);
 
     let mut env = TestEnv::new("loop cleanup").await?;
-    (env.settings.attempts, env.settings.handle_limit) = (1, Duration::from_secs(2));
-    let running = env.run(fault.clone());
+    env.settings.handle_limit = Duration::from_secs(2);
+    let running = env.run_without_retries(fault.clone());
     let table: Value = serde_json::from_str(include_str!("../../cleanup.json"))?;
     for case in table["cases"].as_array().context("read the cases")? {
         let text = |field: &str| case[field].as_str().with_context(|| format!("read {field} of {case}"));
         let id = format!("{}-{}", text("fault")?, text("error")?);
         env.publish(vec![message(&id, text("fault")?)]).await?;
-        let parked = env.parked().await?;
-        let reason = if text("reason")? == "poison" { "poison" } else { "exhausted" };
-        assert_eq!(parked.text("inbox_parked_reason"), Some(reason), "{case}");
-        assert_eq!(parked.text("inbox_parked_error"), Some("a bad row"), "{case}");
+        assert_eq!(env.stopped(&id).await?, format!("{}: a bad row", text("reason")?), "{case}");
         assert_eq!(case["calls"], fault.calls.swap(0, Relaxed), "{case}");
         assert_eq!(*fault.armed.lock().expect("the mutex is not poisoned"), None, "{case}");
         assert!(!fault.has_broken_log.load(Relaxed), "{case}");

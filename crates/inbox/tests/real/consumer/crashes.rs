@@ -83,7 +83,6 @@ mod versioned {
             let numbers = env.handled(&format!("o{aggregate}")).await?;
             assert_eq!(numbers, (1..=NUMBERS).collect::<Vec<_>>(), "o{aggregate}");
         }
-        assert_eq!(env.open_parking().await?.depth().await?, 0);
-        Ok(())
+        env.wait_deferred("").await
     }
 }

@@ -23,13 +23,13 @@ with pika.BlockingConnection(pika.URLParameters(sys.argv[1])) as connection:
 
     #[tokio::test]
     async fn only_a_message_beyond_the_limit_is_stopped() -> Result<()> {
-        let env = TestEnv::without_parking("deep headers").await?;
+        let env = TestEnv::new("deep headers").await?;
         let mut publish = Command::new(languages::python()?);
         publish.args(["-c", PUBLISH, env.queue.url(), env.queue.name()]);
         let published = publish.output().context("start Python")?;
         ensure!(published.status.success(), "{}", String::from_utf8_lossy(&published.stderr));
 
-        let running = env.run_deferring(TestHandler::default());
+        let running = env.run(TestHandler::default());
         env.wait_number("select count(*) from handled where id in ('E-1', 'E-3')", 2).await?;
         env.wait_deferred("E-2 stopped poison").await?;
         let explained = r#"select count(*) from postrider.inbox_deferred

@@ -27,13 +27,13 @@ async fn store_typed(env: &TestEnv, id: &str, kind: &str) -> Result<()> {
 
 #[tokio::test]
 async fn retries_need_no_broker_and_are_bounded_by_the_handle_limit() -> Result<()> {
-    let mut env = TestEnv::without_parking("deferred no broker").await?;
+    let mut env = TestEnv::new("deferred no broker").await?;
     let broker = Link::start(env.scope.addresses().rabbitmq_port, Protocol::Amqp)?;
     broker.refuse().await?;
     env.urls.broker = broker.through(&env.urls.broker);
     env.settings.handle_limit = Duration::from_secs(2);
     store_typed(&env, "E-1", "slow").await?;
-    let running = env.run_deferring(TestHandler::default());
+    let running = env.run(TestHandler::default());
     running.wait_status(Some(NotReady::Broker)).await?;
     // If the limit expires during a slow commit, the success is found afterwards and counts as a duplicate.
     running
@@ -52,12 +52,11 @@ async fn a_locked_inbox_is_an_outage() -> Result<()> {
 }
 
 async fn check_locked_inbox(batch_size: usize) -> Result<()> {
-    let mut env = TestEnv::without_parking("deferred locked inbox").await?;
+    let mut env = TestEnv::new("deferred locked inbox").await?;
     env.settings.handle_limit = Duration::from_secs(2);
     let consumer =
         Consumer::new(env.settings.clone(), Inbox::new("worker"), env.urls.clone(), TestHandler::default());
-    let running =
-        Running::start(consumer.retry_for(Duration::MAX).batches(batch_size, Duration::from_secs(1)));
+    let running = Running::start(consumer.batches(batch_size, Duration::from_secs(1)));
     running.wait_status(None).await?;
     let blocker = env.scope.connect().await?;
     blocker.batch_execute("begin; lock postrider.inbox").await?;
@@ -72,13 +71,13 @@ async fn check_locked_inbox(batch_size: usize) -> Result<()> {
 
 #[tokio::test]
 async fn a_slow_retry_occupies_no_worker_and_a_shutdown_costs_it_no_attempt() -> Result<()> {
-    let mut env = TestEnv::without_parking("deferred shutdown").await?;
-    (env.settings.workers, env.settings.drain_limit) = (1, Duration::from_millis(100));
+    let mut env = TestEnv::new("deferred shutdown").await?;
+    (env.settings.workers, env.settings.drain_limit) = (2, Duration::from_millis(100));
     store_typed(&env, "E-1", "slow").await?;
-    let running = env.run_deferring(TestHandler::default());
+    let running = env.run(TestHandler::default());
     running.wait("the retry", |counts| counts.in_progress == 1).await?;
-    env.publish(vec![message("E-2", "good")]).await?;
-    running.wait("the delivery", |counts| counts.handled == 1).await?;
+    env.publish(vec![message("E-2", "slow"), message("E-3", "good")]).await?;
+    running.wait("the second delivery", |counts| counts.handled == 1).await?;
     assert_eq!(running.stop().await?.in_progress, 0);
     let untouched = "select count(*) from postrider.inbox_deferred where attempts = 0 and running is null";
     assert_eq!(env.number(untouched).await?, 1);
@@ -102,9 +101,9 @@ impl Handle for Unlucky {
 
 #[tokio::test]
 async fn conflicts_and_one_lost_connection_cost_a_retry_no_attempt() -> Result<()> {
-    let env = TestEnv::without_parking("deferred conflicts").await?;
+    let env = TestEnv::new("deferred conflicts").await?;
     store_typed(&env, "E-1", "good").await?;
-    let running = env.run_deferring(Unlucky::default());
+    let running = env.run(Unlucky::default());
     env.wait_deferred("").await?;
     let counts = running.stop().await?;
     assert_eq!((counts.handled, counts.retries), (1, 0));
@@ -114,13 +113,13 @@ async fn conflicts_and_one_lost_connection_cost_a_retry_no_attempt() -> Result<(
 #[tokio::test]
 async fn a_retry_of_an_unusable_message_does_not_reach_the_handler() -> Result<()> {
     const STOPPED: &str = "E-1 stopped poison, text-1 stopped poison, zero-0 stopped poison";
-    let mut env = TestEnv::without_parking("deferred unusable").await?;
+    let mut env = TestEnv::new("deferred unusable").await?;
     env.settings.check_sequence = true;
     store(&env, "E-1", "not JSON").await?;
     let mut text = sequenced("text", 1, "good");
     text.headers[2].1 = Value::Text("1".to_owned());
     env.publish(vec![text, sequenced("zero", 0, "good")]).await?;
-    let running = env.run_deferring(TestHandler::default());
+    let running = env.run(TestHandler::default());
     env.wait_deferred(STOPPED).await?;
     env.sql.batch_execute("select postrider.inbox_retry(number) from postrider.inbox_deferred").await?;
     env.wait_deferred(STOPPED).await?;
@@ -130,7 +129,7 @@ async fn a_retry_of_an_unusable_message_does_not_reach_the_handler() -> Result<(
 
 #[tokio::test]
 async fn waiting_at_the_limit_costs_one_delivery_however_long_it_takes() -> Result<()> {
-    let mut env = TestEnv::without_parking("deferred hold").await?;
+    let mut env = TestEnv::new("deferred hold").await?;
     let one_redelivery = [("x-delivery-limit", Value::Int(1))];
     env.queue =
         Queue::declare(env.queue.url(), &env.scope.named("l"), QueueKind::Quorum, &one_redelivery).await?;
@@ -145,7 +144,7 @@ async fn waiting_at_the_limit_costs_one_delivery_however_long_it_takes() -> Resu
         aggregate => 'order/o')";
     env.sql.query_one(head, &[&env.queue.name()]).await?;
     env.publish(vec![sequenced("o", 2, "good")]).await?;
-    let running = env.run_deferring(TestHandler::default());
+    let running = env.run(TestHandler::default());
     assert!(running.wait_status(Some(NotReady::Full)).await?.contains("postrider.inbox_limit"));
     env.publish(vec![message("E-1", "good")]).await?;
     sleep(env.settings.hold_limit * 4).await;

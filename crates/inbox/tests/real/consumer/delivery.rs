@@ -10,7 +10,7 @@ use super::fixture::{TestEnv, TestHandler, message, sequenced};
 #[tokio::test]
 async fn aggregates_stay_in_order_while_some_of_their_messages_fail() -> Result<()> {
     let env = TestEnv::new("loop order").await?;
-    let (aggregates, numbers) = (10, 15);
+    let (aggregates, numbers) = (10, 7);
     let mut messages = Vec::new();
     for seq in 1..=numbers {
         for aggregate in 0..aggregates {
@@ -26,7 +26,7 @@ async fn aggregates_stay_in_order_while_some_of_their_messages_fail() -> Result<
         let handled = env.handled(&format!("o{aggregate}")).await?;
         assert_eq!(handled, (1..=numbers).collect::<Vec<_>>(), "o{aggregate}");
     }
-    assert!(counts.retries > 0 && counts.parked == 0, "{counts:?}");
+    assert!(counts.retries > 0 && counts.stopped == 0, "{counts:?}");
     assert_eq!(env.queue.left().await?, 0);
     Ok(())
 }

@@ -72,7 +72,7 @@ async fn check_events(env: &TestEnv) -> Result<()> {
 
 #[tokio::test]
 async fn tokio_postgres_writes_events() -> Result<()> {
-    let env = TestEnv::without_parking("emit postgres").await?;
+    let env = TestEnv::new("emit postgres").await?;
     let mut client = env.scope.connect().await?;
     let error = outbox::emit(&client.transaction().await?, event("placed")).await.unwrap_err();
     assert!(error.to_string().ends_with("run `postrider init`"), "{error}");
@@ -86,7 +86,7 @@ async fn tokio_postgres_writes_events() -> Result<()> {
 #[cfg(feature = "sqlx")]
 #[tokio::test]
 async fn sqlx_writes_events() -> Result<()> {
-    let env = TestEnv::without_parking("emit sqlx").await?;
+    let env = TestEnv::new("emit sqlx").await?;
     let pool = sqlx::PgPool::connect(env.sqlx_url().await?).await?;
     let error = postrider_inbox::sqlx::emit(&mut pool.begin().await?, event("placed")).await.unwrap_err();
     assert!(error.to_string().ends_with("run `postrider init`"), "{error}");
@@ -109,7 +109,7 @@ impl Handle for Emits {
 
 #[tokio::test]
 async fn a_handler_passes_on_the_correlation_and_causation_ids() -> Result<()> {
-    let env = TestEnv::without_parking("loop emits").await?;
+    let env = TestEnv::new("loop emits").await?;
     env.sql.batch_execute(include_str!("../../../../../sql/outbox_partitioned.sql")).await?;
     env.sql.batch_execute(SCHEMA).await?;
     let mut cause = message("E-1", "placed");

@@ -10,7 +10,7 @@ use postrider_inbox::consumer::{
     Settings, Urls,
 };
 use postrider_inbox::{INBOX_SQL, Inbox};
-use testenv::consumer::{Delivery, Message, Properties, Queue, QueueKind, Value, publish};
+use testenv::consumer::{Message, Properties, Queue, QueueKind, Value, publish};
 use testenv::{Scope, Sql, eventually};
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
@@ -35,20 +35,12 @@ pub(crate) struct TestEnv {
 
 impl TestEnv {
     pub(crate) async fn new(test: &str) -> Result<Self> {
-        let env = Self::without_parking(test).await?;
-        env.open_parking().await?;
-        Ok(env)
-    }
-
-    /// Like [`Self::new`], but does not declare the parking queue.
-    pub(crate) async fn without_parking(test: &str) -> Result<Self> {
         let scope = Scope::shared_with_schema(test, INBOX_SQL).await?;
         let sql = scope.connect().await?;
         sql.batch_execute(TABLES).await.context("create the tables")?;
         let url = scope.amqp_url();
         let queue = Queue::declare(&url, &scope.named("q"), QueueKind::Quorum, &[]).await?;
         let mut settings = Settings::new(queue.name());
-        settings.parking_key = scope.named("p");
         settings.retry =
             Retry { first: Duration::from_millis(20), max: Duration::from_millis(200), jitter: 0.2 };
         let urls = Urls { broker: url, database: scope.admin_url() };
@@ -60,10 +52,6 @@ impl TestEnv {
     pub(crate) async fn sqlx_url(&self) -> Result<&str> {
         self.sql.require_time_zones().await?;
         Ok(&self.urls.database)
-    }
-
-    pub(crate) async fn open_parking(&self) -> Result<Queue> {
-        Queue::declare(self.queue.url(), &self.settings.parking_key, QueueKind::Classic, &[]).await
     }
 
     pub(crate) async fn publish(&self, messages: Vec<Message>) -> Result<()> {
@@ -78,10 +66,10 @@ impl TestEnv {
         Running::start(Consumer::new(self.settings.clone(), inbox, connect, handler))
     }
 
-    /// Starts a consumer with `retry_for`.
-    pub(crate) fn run_deferring(&self, handler: impl Handle) -> Running {
+    /// Starts a consumer that stops a message at its first failure.
+    pub(crate) fn run_without_retries(&self, handler: impl Handle) -> Running {
         let consumer = Consumer::new(self.settings.clone(), Inbox::new("worker"), self.urls.clone(), handler);
-        Running::start(consumer.retry_for(Duration::MAX))
+        Running::start(consumer.retry_for(Duration::ZERO))
     }
 
     /// Waits until the deferred messages are as expected, such as `E-1 stopped poison, E-2 blocked`.
@@ -96,10 +84,14 @@ impl TestEnv {
         reached.await.with_context(|| format!("the deferred messages are: {last}"))
     }
 
-    /// Takes a parked message.
-    pub(crate) async fn parked(&self) -> Result<Delivery> {
-        let queue = self.open_parking().await?;
-        queue.wait_take(LIMIT).await
+    /// Waits until a message has stopped, and returns `REASON: ERROR`.
+    pub(crate) async fn stopped(&self, id: &str) -> Result<String> {
+        let query = "select reason || ': ' || last_error from postrider.inbox_deferred
+            where message_id = $1 and state = 'stopped'";
+        eventually(format!("{id} to stop"), LIMIT, async || {
+            Ok(self.sql.query_opt(query, &[&id]).await?.map(|row| row.get(0)))
+        })
+        .await
     }
 
     pub(crate) async fn number(&self, query: &str) -> Result<i64> {

@@ -68,7 +68,6 @@ async fn zero_and_maximum_settings_work() -> Result<()> {
             attempts: 0,
             retry: Retry { first: duration, max: duration, jitter: f64::INFINITY },
             check_sequence: true,
-            early_wait: duration,
             handle_limit: Duration::MAX,
             hold_limit: duration,
             drain_limit: duration,
@@ -76,8 +75,8 @@ async fn zero_and_maximum_settings_work() -> Result<()> {
         };
         let id = format!("E-{round}");
         env.publish(vec![message(&id, "twice"), message(&format!("{id}-good"), "good")]).await?;
-        let running = env.run(TestHandler::default());
-        assert_eq!(env.parked().await?.message_id(), id);
+        let running = env.run_without_retries(TestHandler::default());
+        assert_eq!(env.stopped(&id).await?, "failed: no paper");
         env.wait_number("select count(*) from handled", round + 1).await?;
         running.stop().await?;
         assert_eq!(env.queue.left().await?, 0);
@@ -86,31 +85,26 @@ async fn zero_and_maximum_settings_work() -> Result<()> {
 }
 
 #[tokio::test]
-async fn empty_consumer_name_parks_nothing() -> Result<()> {
+async fn empty_consumer_name_stops_nothing() -> Result<()> {
     let env = TestEnv::new("loop no name").await?;
     env.publish(vec![message("E-1", "good")]).await?;
     let running = env.run_as(Inbox::new(""), env.urls.clone(), TestHandler::default());
     tokio::time::sleep(Duration::from_secs(3)).await;
-    assert_eq!(running.stop().await?.parked, 0);
+    assert_eq!(running.stop().await?.stopped, 0);
     assert_eq!(env.queue.left().await?, 1);
     Ok(())
 }
 
 #[tokio::test]
-async fn message_with_full_headers_is_parked_without_a_reason() -> Result<()> {
+async fn message_whose_headers_fill_a_frame_is_deferred_and_handled() -> Result<()> {
     let env = TestEnv::new("loop large headers").await?;
+    let mut outgoing = message("E-1", "panic");
     // The maximum frame size is 131,072 bytes.
-    for (bytes, reason) in [(131_000, None), (130_000, Some("poison"))] {
-        let mut outgoing = message("E-1", "poison");
-        outgoing.headers = vec![("large".to_owned(), Value::Text("x".repeat(bytes)))];
-        env.publish(vec![outgoing]).await?;
-        let running = env.run(TestHandler::default());
-        let parked = env.parked().await?;
-        assert_eq!((parked.message_id(), parked.text("large").map(str::len)), ("E-1", Some(bytes)));
-        assert_eq!(parked.text("inbox_parked_reason"), reason);
-        running.stop().await?;
-        assert_eq!(env.queue.left().await?, 0);
-    }
+    outgoing.headers = vec![("large".to_owned(), Value::Text("x".repeat(131_000)))];
+    env.publish(vec![outgoing]).await?;
+    let running = env.run(TestHandler::default());
+    env.wait_number("select count(*) from handled", 1).await?;
+    assert_eq!(running.stop().await?.retries, 1);
     Ok(())
 }
 

@@ -31,11 +31,16 @@ async fn failures_and_stale_messages_are_logged_with_their_aggregate() -> Result
     let _default = tracing::subscriber::set_default(subscriber);
 
     let mut env = TestEnv::new("loop logs").await?;
-    (env.settings.check_sequence, env.settings.attempts) = (true, 2);
-    env.publish(vec![sequenced("a", 2, "panic"), sequenced("a", 1, "good"), sequenced("b", 1, "unique")])
-        .await?;
-    let running = env.run(TestHandler::default());
-    running.wait("all to be settled", |counts| counts.stale == 1 && counts.parked == 1).await?;
+    env.settings.check_sequence = true;
+    env.publish(vec![
+        sequenced("a", 2, "good"),
+        sequenced("a", 1, "good"),
+        sequenced("a", 3, "panic"),
+        sequenced("b", 1, "unique"),
+    ])
+    .await?;
+    let running = env.run_without_retries(TestHandler::default());
+    running.wait("all to be settled", |counts| counts.stale == 1 && counts.stopped == 2).await?;
     running.stop().await?;
 
     let log = String::from_utf8(log.0.lock().expect("the mutex is not poisoned").clone())?;

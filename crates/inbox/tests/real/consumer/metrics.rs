@@ -12,16 +12,13 @@ const MANUAL: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/inbox-libr
 #[tokio::test]
 async fn metrics_match_the_counts_and_the_documentation() -> Result<()> {
     let mut env = TestEnv::new("loop metrics").await?;
-    env.settings.attempts = 3;
     env.settings.check_sequence = true;
     let mut other = message("E-1", "good");
     other.body = b"another body".to_vec();
     env.publish(vec![
         message("E-1", "good"),
         message("E-1", "good"),
-        other,
-        message("E-2", "twice"),
-        message("E-3", "unique"),
+        message("E-2", "unique"),
         sequenced("o", 2, "good"),
     ])
     .await?;
@@ -29,35 +26,35 @@ async fn metrics_match_the_counts_and_the_documentation() -> Result<()> {
     stale.properties.message_id = Some("late".to_owned());
 
     let recorder = PrometheusBuilder::new().set_buckets(&[1.0])?.build_recorder();
-    let running = metrics::with_local_recorder(&recorder, || env.run(TestHandler::default()));
+    let running = metrics::with_local_recorder(&recorder, || env.run_without_retries(TestHandler::default()));
     let zero = recorder.handle().render();
-    running.wait("two to be parked", |counts| counts.parked == 2 && counts.handled == 3).await?;
-    env.publish(vec![stale, sequenced("o", 4, "good")]).await?;
-    running.wait("an early and a stale one", |counts| counts.stale == 1 && counts.early > 0).await?;
+    running.wait("the first four", |counts| counts.stopped == 1 && counts.handled == 2).await?;
+    env.publish(vec![other, stale, sequenced("o", 4, "good")]).await?;
+    running.wait("an early and a stale one", |counts| counts.stale == 1 && counts.stopped == 3).await?;
     let while_running = recorder.handle().render();
-    let counts = running.stop().await?;
+    running.stop().await?;
 
     let page = recorder.handle().render();
     let labels = format!("{{consumer=\"worker\",queue=\"{}\"}}", env.queue.name());
     for (name, expected) in [
-        ("handled_total", 3),
+        ("handled_total", 2),
         ("duplicates_total", 1),
         ("mismatches_total", 1),
-        ("early_total", counts.early),
+        ("early_total", 1),
         ("stale_total", 1),
-        ("retries_total", 4),
-        ("parked_total", 2),
-        ("unique_violations_total", 3),
+        ("retries_total", 0),
+        ("stopped_total", 3),
+        ("unique_violations_total", 1),
         ("in_progress", 0),
         ("connected", 0),
-        ("handler_seconds_count", 8),
+        ("handler_seconds_count", 3),
     ] {
         let line = format!("postrider_inbox_{name}{labels} {expected}");
         assert!(page.lines().any(|found| found == line), "{line} is not in\n{page}");
     }
     assert!(while_running.contains(&format!("postrider_inbox_connected{labels} 1\n")), "{while_running}");
     // Counters must exist from the start, or `rate()` would miss the first increase.
-    assert!(zero.contains(&format!("postrider_inbox_parked_total{labels} 0")), "{zero}");
+    assert!(zero.contains(&format!("postrider_inbox_stopped_total{labels} 0")), "{zero}");
     assert_eq!(rows_of_the_manual()?, rows(&page), "the documented metrics are out of date");
     Ok(())
 }
@@ -68,7 +65,7 @@ async fn deferred_messages_are_counted() -> Result<()> {
     env.publish(vec![sequenced("o", 1, "twice"), sequenced("o", 2, "poison"), message("E-1", "poison")])
         .await?;
     let recorder = PrometheusBuilder::new().build_recorder();
-    let running = metrics::with_local_recorder(&recorder, || env.run_deferring(TestHandler::default()));
+    let running = metrics::with_local_recorder(&recorder, || env.run(TestHandler::default()));
     env.wait_deferred("E-1 stopped poison, o-2 stopped poison").await?;
     running.stop().await?;
 
@@ -79,7 +76,6 @@ async fn deferred_messages_are_counted() -> Result<()> {
         ("stopped_total", 2),
         ("retries_total", 2),
         ("handled_total", 1),
-        ("parked_total", 0),
         ("in_progress", 0),
     ] {
         let line = format!("postrider_inbox_{name}{labels} {expected}");

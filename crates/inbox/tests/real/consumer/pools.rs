@@ -46,14 +46,16 @@ fn consumer(env: &TestEnv, pool: &PgPool) -> Consumer<PgPool, Handler> {
 #[tokio::test]
 async fn a_handler_cannot_break_the_transaction_or_the_pool() -> Result<()> {
     let mut env = TestEnv::new("pool handlers").await?;
-    (env.settings.attempts, env.settings.check_sequence) = (2, true);
+    env.settings.check_sequence = true;
     let pool = PgPoolOptions::new().max_connections(1).connect(env.sqlx_url().await?).await?;
     let kinds = ["good", "commit", "good", "rollback", "select 1 / 0", "unique", "leak", "good"];
     for (round, batch_size) in [(1, 1), (2, 4)] {
         let messages = kinds.iter().enumerate().map(|(n, kind)| sequenced(&format!("{round}.{n}"), 1, kind));
         env.publish(messages.collect()).await?;
-        let running = Running::start(consumer(&env, &pool).batches(batch_size, Duration::from_millis(100)));
-        running.wait("all messages", |counts| counts.handled + counts.parked == 8).await?;
+        let running = Running::start(
+            consumer(&env, &pool).retry_for(Duration::ZERO).batches(batch_size, Duration::from_millis(100)),
+        );
+        running.wait("all messages", |counts| counts.handled + counts.stopped == 8).await?;
         let counts = running.stop().await?;
         assert_eq!((counts.handled, counts.unique_violations), (4, 1));
         assert_eq!(env.number("select count(*) from handled").await?, 4 * round);

@@ -9,18 +9,13 @@ use super::fixture::{TestEnv, TestHandler, message};
 
 #[tokio::test]
 async fn the_status_follows_outages_while_subscribed() -> Result<()> {
-    let env = TestEnv::without_parking("loop status").await?;
+    let env = TestEnv::new("loop status").await?;
     let database = Link::start(env.scope.addresses().postgres_port, Protocol::Postgres)?;
     let urls = Urls { database: database.through(&env.urls.database), ..env.urls.clone() };
     let running = env.run_as(Inbox::new("worker"), urls, TestHandler::default());
     let health = running.health.clone();
     assert_eq!(health.status().reason(), Some(NotReady::Starting));
     assert_eq!(running.wait_status(None).await?, "");
-
-    env.publish(vec![message("E-1", "poison")]).await?;
-    assert_eq!(running.wait_status(Some(NotReady::Parking)).await?, "no queue is bound for the parking key");
-    env.open_parking().await?;
-    running.wait_status(None).await?;
 
     database.refuse().await?;
     database.cut().await?;
@@ -36,7 +31,7 @@ async fn the_status_follows_outages_while_subscribed() -> Result<()> {
 
 #[tokio::test]
 async fn the_status_does_not_quote_a_malformed_url() -> Result<()> {
-    let env = TestEnv::without_parking("status password").await?;
+    let env = TestEnv::new("status password").await?;
     let urls = Urls { broker: "worker:hidden@127.0.0.1".to_owned(), ..env.urls.clone() };
     let running = env.run_as(Inbox::new("worker"), urls, TestHandler::default());
     let detail = running.wait_status(Some(NotReady::Broker)).await?;

@@ -85,7 +85,7 @@ pub(super) async fn retry(
         } else {
             format!("reads the queue {queue:?}")
         };
-        print(&format!("retrying needs a running consumer with retry_for that {reads}\n"))?;
+        print(&format!("retrying needs a running consumer that {reads}\n"))?;
     }
     Ok(exit_code(stopped == 0))
 }

@@ -91,10 +91,7 @@ async fn deferred_messages_are_listed_shown_retried_and_discarded() -> Result<()
     assert_eq!(listed(&program, "--aggregate order/2").await?, "B-1 stopped, B-1 retrying, B-2 blocked");
     let report = expect_error(&program, "inbox retry --consumer w --all", 1, "--number 6").await?;
     ensure!(report.contains("made 2 messages due, with 2 followers waiting"), "{report}");
-    ensure!(
-        report.ends_with("needs a running consumer with retry_for that reads the queue \"q\"\n"),
-        "{report}"
-    );
+    ensure!(report.ends_with("needs a running consumer that reads the queue \"q\"\n"), "{report}");
 
     for selector in ["--id B-1", "--number 6"] {
         expect(&program, &format!("inbox discard --consumer w {selector} --yes"), 0).await?;

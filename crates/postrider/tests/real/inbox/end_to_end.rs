@@ -4,7 +4,7 @@
 use anyhow::{Context as _, Result, ensure};
 use postrider_inbox::consumer::{Consumer, ConsumerMetrics, Event, Handle, HandleError, Settings, Urls};
 use postrider_inbox::{INBOX_SQL, Inbox};
-use testenv::consumer::{Queue, QueueKind};
+use testenv::consumer::Queue;
 use testenv::{Link, Pair, PostgresOptions, Protocol, RabbitMqOptions, Scope, Sql, TestEnv, eventually};
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
@@ -40,8 +40,7 @@ impl Booking {
     fn start(broker: &Scope, books: &Scope, queue: &Queue) -> Result<Self> {
         let link = Link::start(broker.addresses().rabbitmq_port, Protocol::Amqp)?;
         let urls = Urls { broker: link.through(&broker.amqp_url()), database: books.admin_url() };
-        let settings = Settings { parking_key: broker.named("parked"), ..Settings::new(queue.name()) };
-        let consumer = Consumer::new(settings, Inbox::new("book-keeper"), urls, Book);
+        let consumer = Consumer::new(Settings::new(queue.name()), Inbox::new("book-keeper"), urls, Book);
         let (metrics, mut tasks) = (consumer.metrics(), JoinSet::new());
         let (stop, stopped) = oneshot::channel();
         tasks.spawn(consumer.run(async move { drop(stopped.await) }));
@@ -73,7 +72,6 @@ fn last_lines(log: &str) -> String {
 async fn sell_and_book(pair: &mut Pair) -> Result<()> {
     let env = TestEnv::new(pair.scope("shop").await?, BINARY).await?;
     let books = pair.scope("books").await?;
-    let parked = Queue::declare(env.queue.url(), &env.scope.named("parked"), QueueKind::Classic, &[]).await?;
     let ledger = books.connect().await?;
     ledger.batch_execute(INBOX_SQL).await.context("install the inbox")?;
     ledger.batch_execute("create table booked (sale text not null, amount bigint not null)").await?;
@@ -126,12 +124,9 @@ async fn sell_and_book(pair: &mut Pair) -> Result<()> {
     ensure!(booked == sold, "{booked:?} of {sold:?}");
     let distinct = sum(&ledger, "select count(distinct sale), count(distinct amount) from booked").await?;
     ensure!(distinct == (sold.0, sold.0), "{distinct:?} of {sold:?}");
-    let left = (env.queue.depth().await?, parked.depth().await?);
-    ensure!(
-        left == (0, 0) && booking.metrics.counts().parked == 0,
-        "{left:?}: {:?}",
-        booking.metrics.counts()
-    );
+    let deferred = sum(&ledger, "select count(*), count(reason) from postrider.inbox_deferred").await?;
+    let left = (env.queue.depth().await?, deferred);
+    ensure!(left == (0, (0, 0)), "{left:?}: {:?}", booking.metrics.counts());
     Ok(())
 }
 

@@ -1,14 +1,9 @@
-//! A consumer that parks every message until the test lets its handler succeed.
+//! A parking queue, and a consumer that handles what is sent back from it.
 
-use std::sync::atomic::AtomicBool;
-use std::sync::atomic::Ordering::SeqCst;
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use postrider_inbox::consumer::{
-    Consumer, ConsumerMetrics, Event, Handle, HandleError, Retry, Settings, Urls,
-};
+use postrider_inbox::consumer::{Consumer, ConsumerMetrics, Event, Handle, HandleError, Settings, Urls};
 use postrider_inbox::{INBOX_SQL, Inbox};
 use serde_json::Value as Json;
 use testenv::consumer::{Message, Properties, Queue, QueueKind, Value, publish};
@@ -22,19 +17,15 @@ use crate::support::BINARY;
 
 pub(crate) use testenv::LIMIT;
 
-/// Fails until `fixed` is set, and records every event it receives.
+/// Records every event it receives.
 #[derive(Clone, Default)]
 pub(crate) struct Handler {
-    pub(crate) fixed: Arc<AtomicBool>,
     pub(crate) seen: Arc<Mutex<Vec<Event>>>,
 }
 
 impl Handle for Handler {
     async fn handle(&self, event: &Event, transaction: &Transaction<'_>) -> Result<(), HandleError> {
         self.seen.lock().expect("the mutex is not poisoned").push(event.clone());
-        if !self.fixed.load(SeqCst) {
-            return Err(HandleError::transient("no paper"));
-        }
         transaction.execute("insert into handled values ($1)", &[&event.message_id]).await?;
         Ok(())
     }
@@ -62,15 +53,10 @@ impl ParkingConsumer {
         let url = scope.amqp_url();
         let queue = Queue::declare(&url, &scope.named("q"), QueueKind::Classic, &[]).await?;
         let parking = Queue::declare(&url, &scope.named("p"), kind, &[]).await?;
-        let settings = Settings {
-            parking_key: parking.name().to_owned(),
-            attempts: 2,
-            retry: Retry { first: Duration::from_millis(1), max: Duration::from_millis(10), jitter: 0.2 },
-            ..Settings::new(queue.name())
-        };
         let urls = Urls { broker: url.clone(), database: scope.admin_url() };
         let handler = Handler::default();
-        let consumer = Consumer::new(settings, Inbox::new("worker"), urls, handler.clone());
+        let consumer =
+            Consumer::new(Settings::new(queue.name()), Inbox::new("worker"), urls, handler.clone());
         let (metrics, mut tasks) = (consumer.metrics(), JoinSet::new());
         let (stop, stopped) = oneshot::channel();
         tasks.spawn(consumer.run(async move { drop(stopped.await) }));
@@ -78,15 +64,31 @@ impl ParkingConsumer {
         Ok(Self { scope, sql, queue, parking, handler, metrics, stop, tasks, program })
     }
 
-    /// Publishes messages with these ids and waits until they are parked.
+    /// Parks messages with these ids, as the loops before 0.14 did after two failures.
     pub(crate) async fn park(&self, ids: &[&str]) -> Result<()> {
-        let before = self.metrics.counts().parked;
-        publish(self.queue.url(), "", self.queue.name(), ids.iter().map(|id| test_message(id)).collect())
-            .await?;
-        self.wait("the messages to be parked", || {
-            self.metrics.counts().parked == before + u64::try_from(ids.len()).expect("the count fits")
-        })
-        .await
+        let text = |text: &str| Value::Text(text.to_owned());
+        for id in ids {
+            for _ in 0..2 {
+                self.sql
+                    .query_one("select from postrider.inbox_record_failure('worker', $1, 'no paper')", &[id])
+                    .await?;
+            }
+            let headers = [
+                ("reason", text("exhausted")),
+                ("error", text("no paper")),
+                ("attempts", Value::Int(2)),
+                ("first_failure", Value::Timestamp(1_764_475_200)),
+                ("consumer", text("worker")),
+                ("queue", text(self.queue.name())),
+                ("message_id", text(id)),
+                ("exchange", text("")),
+                ("routing_key", text(self.queue.name())),
+            ];
+            let mut message = test_message(id);
+            message.headers.extend(headers.map(|(name, value)| (format!("inbox_parked_{name}"), value)));
+            publish(self.parking.url(), "", self.parking.name(), vec![message]).await?;
+        }
+        Ok(())
     }
 
     pub(crate) async fn wait(&self, what: &str, condition: impl Fn() -> bool) -> Result<()> {

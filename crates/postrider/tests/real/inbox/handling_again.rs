@@ -1,7 +1,6 @@
 //! Runs the procedure "Handling events again" of `docs/procedures.md` as printed.
 
 use std::path::Path;
-use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use postrider_inbox::Inbox;
@@ -29,8 +28,7 @@ impl Handle for Count {
 /// Runs one version of the consumer until it has settled this many deliveries as handled and as duplicates.
 async fn consume(urls: Urls, version: &'static str, handled: u64, duplicates: u64) -> Result<()> {
     let settings = Settings { check_sequence: true, ..Settings::new("reports") };
-    let consumer = Consumer::new(settings, Inbox::new("report-worker"), urls, Count(version))
-        .retry_for(Duration::from_secs(3600));
+    let consumer = Consumer::new(settings, Inbox::new("report-worker"), urls, Count(version));
     let metrics = consumer.metrics();
     let mut waited = Ok(());
     let stop = async {

@@ -2,7 +2,6 @@
 //! why and continues with the others.
 
 use std::process::Command;
-use std::sync::atomic::Ordering::SeqCst;
 
 use anyhow::{Context as _, Result, ensure};
 use postrider_inbox::INBOX_SQL;
@@ -42,7 +41,6 @@ async fn unroutable_retry_stays_parked() -> Result<()> {
     ensure!(unknown.stderr.contains("give --to-queue"), "{unknown}");
 
     // The first message makes the broker close the channel. The second must still be sent.
-    consumer.handler.fixed.store(true, SeqCst);
     let closed = consumer.call("retry --all --by-exchange --consumer worker", 1).await?;
     let why = format!("exchange {:?} with routing key \"k\": 404", consumer.scope.named("nowhere"));
     ensure!(
@@ -83,7 +81,6 @@ fn without_id(consumer: &ParkingConsumer) -> Message {
 #[tokio::test]
 async fn message_without_id_stays_parked() -> Result<()> {
     let mut consumer = ParkingConsumer::new("parked nameless", QueueKind::Classic).await?;
-    consumer.handler.fixed.store(true, SeqCst);
     let messages = vec![without_id(&consumer), parked(&consumer, ""), parked(&consumer, "E-1")];
     publish(consumer.parking.url(), "", consumer.parking.name(), messages).await?;
     let some = consumer.call("retry --all --consumer worker", 1).await?;
@@ -122,7 +119,6 @@ async fn mistyped_consumer_name_leaves_known_messages_parked() -> Result<()> {
     let consumer = ParkingConsumer::new("parked outsider", QueueKind::Classic).await?;
     consumer.park(&["E-1"]).await?;
     publish(consumer.parking.url(), "", consumer.parking.name(), vec![parked(&consumer, "E-2")]).await?;
-    consumer.handler.fixed.store(true, SeqCst);
     let mistyped = consumer.call("retry --all --consumer wroker", 1).await?;
     let why =
         "E-1 stays parked: the inbox has no rows for consumer wroker, but this message was seen by worker";
@@ -146,7 +142,6 @@ async fn unencodable_id_does_not_affect_other_messages() -> Result<()> {
 
     let messages = ["E-1", "E-\u{65e5}", "E-3"].map(|id| parked(&consumer, id));
     publish(consumer.parking.url(), "", consumer.parking.name(), messages.to_vec()).await?;
-    consumer.handler.fixed.store(true, SeqCst);
     for args in ["retry --all", "retry --all --consumer worker"] {
         let some = consumer.call(args, 1).await?;
         ensure!(some.stderr.contains("E-\u{65e5} stays parked: failed to read the inbox"), "{some}");
@@ -162,7 +157,6 @@ async fn suggested_command_is_quoted_for_the_shell() -> Result<()> {
     let consumer = ParkingConsumer::new("parked shell", QueueKind::Classic).await?;
     let ids = ["-E", "E'\t1\\", "it's \u{9b}é\u{202e}"];
     consumer.park(&ids).await?;
-    consumer.handler.fixed.store(true, SeqCst);
     let refused = consumer.call("retry --all", 1).await?;
     let fixes: Vec<&str> = refused.stderr.split('`').skip(1).step_by(2).collect();
     ensure!(fixes.len() == ids.len() && refused.stderr.contains("--id=-E`"), "{refused}");
@@ -262,7 +256,6 @@ mod extended {
     #[tokio::test]
     async fn non_utf8_message_is_listed_and_stays_parked() -> Result<()> {
         let consumer = ParkingConsumer::new("parked bytes", QueueKind::Classic).await?;
-        consumer.handler.fixed.store(true, SeqCst);
         park_with_pika(&consumer, PARK)?;
         publish(consumer.parking.url(), "", consumer.parking.name(), vec![parked(&consumer, "E-2")]).await?;
         ensure!(consumer.listed().await? == ["E-?", "E-2"]);

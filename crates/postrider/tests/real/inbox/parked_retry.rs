@@ -1,13 +1,11 @@
 //! `postrider parked` lists messages without changing the queue, and retries them with their original ids.
 
 use std::process::Stdio;
-use std::sync::atomic::Ordering::SeqCst;
 use std::sync::{Arc, OnceLock};
 
 use anyhow::{Context as _, Result, ensure};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use postrider_inbox::consumer::Event;
 use serde_json::Value as Json;
 use testenv::consumer::{Queue, QueueKind, Value, publish};
 use testenv::relay::Program;
@@ -41,8 +39,7 @@ async fn retried_message_is_unchanged_and_handled_once() -> Result<()> {
         ensure!(page.contains("encoding      none\nreply to      r\n"), "{page}");
         ensure!(page.contains("first failure 2") && !page.contains("452d32"), "{page}");
 
-        // The inbox still holds the failure count, so one more failure would park the message again.
-        consumer.handler.fixed.store(true, SeqCst);
+        // The inbox still holds the failure count.
         let refused = consumer.call("retry --id E-2", 1).await?;
         let fix = "`postrider inbox retry --consumer=worker --id=E-2`";
         ensure!(refused.stderr.contains("E-2 stays parked") && refused.stderr.contains(fix), "{refused}");
@@ -60,13 +57,14 @@ async fn retried_message_is_unchanged_and_handled_once() -> Result<()> {
         ensure!(consumer.parking.left().await? == 0 && consumer.listed().await?.is_empty());
         let none = consumer.call("retry --all --consumer worker", 1).await?;
         ensure!(none.stderr.contains("find such a message"), "{none}");
-        {
-            let seen = consumer.handler.seen.lock().expect("the mutex is not poisoned");
-            for id in ["E-1", "E-2", "E-3"] {
-                let attempts: Vec<&Event> = seen.iter().filter(|event| event.message_id == id).collect();
-                ensure!(attempts.len() == 3 && attempts[0].body == attempts[2].body, "{attempts:?}");
-                ensure!(attempts[0].properties == attempts[2].properties, "{attempts:?}");
-            }
+        publish(consumer.queue.url(), "", consumer.queue.name(), vec![test_message("E-4")]).await?;
+        consumer.wait_handled(&["E-1", "E-2", "E-3", "E-4"]).await?;
+        let seen = consumer.handler.seen.lock().expect("the mutex is not poisoned").clone();
+        ensure!(seen.len() == 4, "{seen:?}");
+        for event in &seen[..3] {
+            let id = event.message_id.as_str();
+            ensure!(event.properties == seen[3].properties.clone().with_message_id(id.into()), "{seen:?}");
+            ensure!(event.body == test_message(id).body, "{event:?}");
         }
         consumer.shut_down().await?;
     }
@@ -77,7 +75,6 @@ async fn retried_message_is_unchanged_and_handled_once() -> Result<()> {
 async fn retry_killed_after_the_confirm_causes_only_a_duplicate() -> Result<()> {
     let consumer = ParkingConsumer::new("parked killed", QueueKind::Quorum).await?;
     consumer.park(&["E-1"]).await?;
-    consumer.handler.fixed.store(true, SeqCst);
 
     let link = Link::start(consumer.scope.addresses().rabbitmq_port, Protocol::Amqp)?;
     let victim: Arc<OnceLock<Pid>> = Arc::default();

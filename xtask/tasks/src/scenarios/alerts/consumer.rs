@@ -48,12 +48,9 @@ impl Watched {
     ) -> Result<Self> {
         env.admin.expect(&["init", "--inbox"]).await?;
         let (broker, queue) = (env.scope.amqp_url(), env.scope.named("reports"));
-        Queue::declare(&broker, &format!("{queue}.parked"), QueueKind::Classic, &[]).await?;
         Queue::bound(&broker, &queue, QueueKind::Quorum, env.name()).await?;
         let consumer = Command::new(example)
             .args([&env.scope.admin_url(), &broker, &queue, &prometheus.target(2)])
-            // Only a loop that parks leaves the failed rows of PostriderInboxFailed.
-            .arg("--park")
             // The consumer exits when its stdin closes.
             .stdin(Stdio::piped())
             .stdout(Stdio::null())

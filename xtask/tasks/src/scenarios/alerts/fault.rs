@@ -42,10 +42,11 @@ const LARGE_EVENTS: &str = "
         commit;
     end loop; end $$";
 const SLOW_BYTES_PER_SECOND: u32 = 100_000;
-/// Events that make the consumer's handler fail.
+/// Events that make the consumer's handler fail, and a failure that a loop of the application's own has recorded.
 const BAD_EVENTS: &str = "
     insert into postrider.outbox (aggregate_type, aggregate_id, event_type, payload)
-    select 'bad', n::text, 'bad', '{}' from generate_series(1, 30) n";
+    select 'bad', n::text, 'bad', '{}' from generate_series(1, 100) n;
+    select postrider.inbox_record_failure('own loop', 'E-1', 'no paper')";
 /// A stopped and a failed message of a consumer that is not running, and that may defer only three.
 const ABANDONED_MESSAGES: &str = "
     insert into postrider.inbox_limit (consumer, messages) values ('gone', 3);
@@ -260,15 +261,19 @@ impl Fault {
                 .await
                 .map(drop),
             Fault::HandlerFails => {
+                let deferred =
+                    "select count(*) = 100 from postrider.inbox_deferred where consumer = 'report'";
                 let sql = env.sql().await?;
-                let failed = "select message_id from postrider.inbox where status = 'failed'";
-                for row in sql.query(failed, &[]).await? {
-                    let id = row.get::<_, &str>(0);
-                    env.admin
-                        .expect(&["inbox", "discard", "--consumer", "report", "--id", id, "--yes"])
-                        .await?;
-                }
-                Ok(())
+                eventually("the events to be deferred", LIMIT, async || {
+                    Ok(sql.query_one(deferred, &[]).await?.get::<_, bool>(0).then_some(()))
+                })
+                .await?;
+                let discard = "select postrider.inbox_discard(number) from postrider.inbox_deferred where consumer = 'report'";
+                sql.batch_execute(discard).await?;
+                env.admin
+                    .expect(&["inbox", "discard", "--consumer", "own loop", "--id", "E-1", "--yes"])
+                    .await
+                    .map(drop)
             }
         }
     }

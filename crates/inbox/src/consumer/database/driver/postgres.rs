@@ -15,7 +15,7 @@ use super::{Answer, Driver, Ending, Pool, RawConnection, RawTransaction, Row};
 use crate::consumer::database::connect::{Connect, Database};
 use crate::consumer::errors::Summary;
 use crate::consumer::event::Event;
-use crate::consumer::handle::{Gap, GapAnswer, Handle};
+use crate::consumer::handle::Handle;
 use crate::consumer::handle_error::HandleError;
 use crate::error::known_error;
 use crate::inbox::Parameters;
@@ -42,10 +42,6 @@ impl<C: Connect, H: Handle> Driver for PostgresDriver<C, H> {
 
     fn span(&self, event: &Event) -> Span {
         self.handler.span(event)
-    }
-
-    fn gap<'a>(&'a self, gap: &'a Gap) -> BoxFuture<'a, GapAnswer> {
-        Box::pin(self.handler.gap(gap))
     }
 }
 

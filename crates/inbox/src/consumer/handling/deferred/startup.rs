@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use tokio_postgres::types::Type;
 
 use crate::consumer::Settings;
-use crate::consumer::errors::{BoxError, UNDEFINED_FUNCTION, describe, sqlstate};
+use crate::consumer::errors::{BoxError, describe};
 use crate::consumer::watchdog::connections::Connections;
 use crate::inbox::{Inbox, Parameters};
 
@@ -15,24 +15,16 @@ pub(crate) struct Startup {
     settings: Arc<Settings>,
     inbox: Inbox,
     connections: Arc<Connections>,
-    /// Whether the consumer has `retry_for`.
-    defers: bool,
     /// Whether the database has been asked for deferred messages that this loop will not retry.
     checked_stranded: AtomicBool,
 }
 
 impl Startup {
-    pub(crate) fn new(
-        settings: &Arc<Settings>,
-        inbox: &Inbox,
-        connections: &Arc<Connections>,
-        defers: bool,
-    ) -> Self {
+    pub(crate) fn new(settings: &Arc<Settings>, inbox: &Inbox, connections: &Arc<Connections>) -> Self {
         Self {
             settings: Arc::clone(settings),
             inbox: inbox.clone(),
             connections: Arc::clone(connections),
-            defers,
             checked_stranded: AtomicBool::new(false),
         }
     }
@@ -54,13 +46,11 @@ impl Startup {
         if self.checked_stranded.load(Ordering::Relaxed) {
             return;
         }
-        let queue = self.defers.then_some(&self.settings.queue);
-        let parameters: &Parameters<'_> = &[(&self.inbox.consumer(), Type::TEXT), (&queue, Type::TEXT)];
+        let queue = &self.settings.queue;
+        let parameters: &Parameters<'_> = &[(&self.inbox.consumer(), Type::TEXT), (queue, Type::TEXT)];
         let row = self.connections.call("select postrider.inbox_stranded($1, $2)", parameters).await;
         match row.and_then(|row| row.try_get::<Option<String>>("inbox_stranded")) {
             Ok(Some(warning)) => tracing::warn!("{warning}"),
-            // Without `retry_for`, the database need not have `inbox_deferred.sql`.
-            Err(error) if !self.defers && sqlstate(&*error) == UNDEFINED_FUNCTION => {}
             Ok(None) => {}
             Err(error) => {
                 // The next session asks again.

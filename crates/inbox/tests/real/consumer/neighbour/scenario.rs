@@ -27,7 +27,7 @@ const UNFINISHED: &str =
     where message_id not in (select id from handled)";
 const STEP_LIMIT: Duration = Duration::from_millis(20);
 
-/// The type of a message selects what its first three attempts do.
+/// The type of a message selects what its first two attempts do.
 #[derive(Default)]
 struct Handler {
     attempts: Mutex<HashMap<String, u32>>,
@@ -43,7 +43,7 @@ impl HandleSqlx for Handler {
             .execute(sqlx::query("insert into handled (id) values ($1)").bind(&event.message_id))
             .await?;
         match event.event_type.as_str() {
-            _ if attempt > 3 => {}
+            _ if attempt > 2 => {}
             "two steps" => {
                 let first = timeout(STEP_LIMIT, reserve(transaction)).await;
                 let second = timeout(STEP_LIMIT, reserve(transaction)).await;
@@ -98,7 +98,7 @@ async fn cancel_at_random(future: impl Future) {
 
 async fn prepare(test: &str, connections: u32) -> Result<(TestEnv, PgPool)> {
     let mut env = TestEnv::new(test).await?;
-    (env.settings.workers, env.settings.attempts) = (4, 100);
+    env.settings.workers = 4;
     env.sql.batch_execute(TABLES).await?;
     let pool = PgPoolOptions::new().max_connections(connections).connect(env.sqlx_url().await?).await?;
     Ok((env, pool))
@@ -136,8 +136,8 @@ async fn steps_that_time_out_behind_a_lock_are_retried() -> Result<()> {
             env.publish((1..=2).map(|seq| sequenced(&round.to_string(), seq, "two steps")).collect()).await?;
             let running =
                 Running::start(consumer(&env, &pool, Handler::default()).batches(batch_size, STEP_LIMIT));
-            running.wait("both messages", |counts| counts.handled + counts.parked == 2).await?;
-            assert_eq!(running.stop().await?.parked, 0);
+            running.wait("both messages", |counts| counts.handled + counts.stopped == 2).await?;
+            assert_eq!(running.stop().await?.stopped, 0);
             assert_eq!(env.number(HANDLED).await?, 2 * round);
         }
         Ok(())
@@ -177,7 +177,7 @@ async fn a_cancelled_nested_commit_loses_no_message_of_its_batch() -> Result<()>
     let (env, pool) = prepare("neighbour savepoint", 2).await?;
     env.publish(["undone step", "good", "cancelled commit"].map(|kind| message(kind, kind)).into()).await?;
     let running = Running::start(consumer(&env, &pool, Handler::default()).batches(3, LIMIT));
-    running.wait("all messages", |counts| counts.handled + counts.parked == 3).await?;
+    running.wait("all messages", |counts| counts.handled + counts.stopped == 3).await?;
     assert_eq!(env.number(HANDLED).await?, 3);
     Ok(())
 }
@@ -187,19 +187,17 @@ async fn a_write_after_the_rollback_is_not_repeated() -> Result<()> {
     let (env, pool) = prepare("neighbour outside", 2).await?;
     env.publish(vec![message("E-1", "write outside")]).await?;
     let running = Running::start(consumer(&env, &pool, Handler::default()));
-    with_neighbour(&env, &pool, running.wait("the message to be parked", |counts| counts.parked == 1))
-        .await?;
+    with_neighbour(&env, &pool, running.wait("the message to stop", |counts| counts.stopped == 1)).await?;
     assert_eq!(env.number("select count::bigint from stock").await?, 1);
     Ok(())
 }
 
 #[tokio::test]
 async fn a_conflict_inside_anyhow_costs_no_attempt() -> Result<()> {
-    let (mut env, pool) = prepare("neighbour conflict", 2).await?;
-    env.settings.attempts = 1;
+    let (env, pool) = prepare("neighbour conflict", 2).await?;
     env.publish(vec![message("E-1", "conflict")]).await?;
-    let running = Running::start(consumer(&env, &pool, Handler::default()));
-    running.wait("the message", |counts| counts.handled + counts.parked == 1).await?;
+    let running = Running::start(consumer(&env, &pool, Handler::default()).retry_for(Duration::ZERO));
+    running.wait("the message", |counts| counts.handled + counts.stopped == 1).await?;
     assert_eq!(running.stop().await?.handled, 1);
     Ok(())
 }

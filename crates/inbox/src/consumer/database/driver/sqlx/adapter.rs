@@ -17,7 +17,6 @@ use super::{HandleSqlx, TransactionManager as _, to_row};
 use crate::consumer::database::driver::{Answer, Driver, Ending, Pool, RawConnection, RawTransaction, Row};
 use crate::consumer::errors::{BoxError, Summary, Unanswered};
 use crate::consumer::event::Event;
-use crate::consumer::handle::{Gap, GapAnswer};
 use crate::consumer::handle_error::HandleError;
 use crate::inbox::Parameters;
 
@@ -48,10 +47,6 @@ impl<H: HandleSqlx> Driver for SqlxDriver<H> {
 
     fn span(&self, event: &Event) -> Span {
         self.handler.span(event)
-    }
-
-    fn gap<'a>(&'a self, gap: &'a Gap) -> BoxFuture<'a, GapAnswer> {
-        Box::pin(self.handler.gap(gap))
     }
 }
 

@@ -6,7 +6,7 @@ use tracing::Span;
 
 use super::version::sqlx::{Postgres, Transaction};
 use crate::consumer::event::Event;
-use crate::consumer::handle::{Gap, GapAnswer, default_span};
+use crate::consumer::handle::default_span;
 use crate::consumer::handle_error::HandleError;
 
 /// Like [`Handle`](crate::consumer::Handle), for a consumer that borrows its connections from an sqlx pool.
@@ -28,12 +28,6 @@ pub trait HandleSqlx: Send + Sync + 'static {
     fn span(&self, event: &Event) -> Span {
         default_span(event)
     }
-
-    /// See [`Handle::gap`](crate::consumer::Handle::gap).
-    fn gap(&self, gap: &Gap) -> impl Future<Output = GapAnswer> + Send {
-        let _ = gap;
-        std::future::ready(GapAnswer::Park)
-    }
 }
 
 impl<H: HandleSqlx> HandleSqlx for Arc<H> {
@@ -47,9 +41,5 @@ impl<H: HandleSqlx> HandleSqlx for Arc<H> {
 
     fn span(&self, event: &Event) -> Span {
         H::span(self, event)
-    }
-
-    fn gap(&self, gap: &Gap) -> impl Future<Output = GapAnswer> + Send {
-        H::gap(self, gap)
     }
 }
