@@ -1,6 +1,5 @@
 import java.sql.Connection;
 import java.sql.SQLException;
-import java.time.Duration;
 import postrider.Consumer;
 import postrider.Inbox;
 import postrider.Message;
@@ -24,14 +23,8 @@ public final class ReportWorker {
 
     public static void main(String[] arguments) throws InterruptedException {
         var processor = new Processor(new Inbox("report-worker"), System.getenv("DATABASE_URL"));
-        var attempts = System.getenv("ATTEMPTS");
-        if (attempts == null) {
-            processor.retryFor(Duration.ofDays(3));
-        } else {
-            processor.attempts(Integer.parseInt(attempts)); // Parks a message after this many failures.
-        }
         var consumer = new Consumer(processor, System.getenv("AMQP_URL"), arguments[0])
-                .workers(attempts == null ? 8 : 1)
+                .workers(8)
                 .onSettled((message, outcome) -> System.out.println(message.id() + ": " + outcome));
         Runtime.getRuntime().addShutdownHook(new Thread(consumer::stop));
         consumer.run(ReportWorker::work);

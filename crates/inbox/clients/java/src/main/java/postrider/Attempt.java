@@ -27,44 +27,54 @@ final class Attempt {
 
     private static final String CONTENDED = "another transaction holds this message or its aggregate";
 
+    /**
+     * Each crash costs all prefetched messages a delivery, and RabbitMQ 4 by default drops a message after 20. From
+     * this count on, a message is stored before any handler runs for it.
+     */
+    private static final int WORN_DELIVERIES = 10;
+    private static final String WORN = "it was delivered so often that RabbitMQ could soon drop it";
+
     /** These results leave no row in the inbox that would replace the note of a started attempt. */
     private static final List<Kind> UNCLAIMED =
             List.of(Kind.STALE, Kind.EARLY, Kind.MISMATCH, Kind.INVALID, Kind.CONTENDED);
 
-    /** Whether the loop has several workers, or the processor has had concurrent callers. */
-    volatile boolean hasWorkers;
+    /** Whether there is one worker, as in every processor. */
+    boolean isSerial = true;
     BooleanSupplier isStopping = () -> false;
 
     private final Inbox inbox;
+    private final String queue;
     private final Calls calls;
+    private final Notes notes;
     private final Reporter reporter;
     private volatile long turnsUntil = System.nanoTime();
 
-    Attempt(Inbox inbox, Calls calls, Reporter reporter) {
+    Attempt(Inbox inbox, String queue, Calls calls, Notes notes, Reporter reporter) {
         this.inbox = inbox;
+        this.queue = queue;
         this.calls = calls;
+        this.notes = notes;
         this.reporter = reporter;
     }
 
     /** Throws unless the database accepts a claim. The trial claim is rolled back. */
-    void check(Store store) throws Exception {
-        tryClaim(store, "");
-        store.check();
+    void check() throws Exception {
+        tryClaim("");
     }
 
     /**
      * Returns the results of the jobs that were committed, or that of the one that has failed. A job has no result if
      * it was not reached, or was rolled back for a shutdown or for another job.
      */
-    List<JobResult> run(List<Job> jobs, Handler handler, Store store) throws InterruptedException {
+    List<JobResult> run(List<Job> jobs, Handler handler, boolean mayDefer) throws InterruptedException {
         var first = jobs.get(0);
         long started = System.nanoTime();
         var progress = new Progress();
         List<JobResult> results;
         try {
-            results = handle(jobs, handler, store, progress);
+            results = handle(jobs, handler, mayDefer, progress);
         } catch (Exception error) {
-            results = List.of(new JobResult(first, beforeHandler(error, store)));
+            results = List.of(new JobResult(first, beforeHandler(error)));
         }
         long nanos = (System.nanoTime() - started) / Math.max(1, progress.verdicts.size());
         jobs.forEach(job -> job.nanos = nanos);
@@ -73,36 +83,39 @@ final class Attempt {
             split(first, result.error());
         } else if (UNCLAIMED.contains(result.kind())) {
             try {
-                store.cancelNote(first);
+                notes.cancelNote(first);
             } catch (Exception error) {
-                return List.of(new JobResult(first, beforeHandler(error, store)));
+                return List.of(new JobResult(first, beforeHandler(error)));
             }
         }
         return results;
     }
 
     /** Claims, handles and commits. Throws if it has not reached a handler, or was interrupted. */
-    private List<JobResult> handle(List<Job> jobs, Handler handler, Store store, Progress progress) throws Exception {
+    private List<JobResult> handle(List<Job> jobs, Handler handler, boolean mayDefer, Progress progress)
+            throws Exception {
         var first = jobs.get(0);
-        var claim = claim(first, store);
-        boolean isConcurrent = hasWorkers || store.inOrder(); // Retries run beside even a single worker.
+        var claim = claim(first);
         if (first.message.redelivered() && first.taken == null && !first.noted) {
-            var refusal = store.noteStart(first, claim, first.isAlone() || !isConcurrent);
+            if (mayDefer && first.message.deliveryCount() >= WORN_DELIVERIES) {
+                return List.of(new JobResult(first, new Result(Kind.WORN, WORN, null)));
+            }
+            var refusal = notes.noteStart(first, claim, first.isAlone());
             if (refusal.isPresent()) {
                 return List.of(new JobResult(first, refusal.get()));
             }
         }
         // With a copy, the handler sees the same at every attempt, and cannot change what is stored.
         Handler observed = (message, connection) ->
-                reporter.observe(handler, store.inOrder() ? StoredProperties.copy(message) : message, connection);
+                reporter.observe(handler, StoredProperties.copy(message), connection);
         boolean committed = false;
         try {
             boolean takesTurn = jobs.size() > 1 && turnsUntil - System.nanoTime() > 0;
             committed = transact(claim, progress, takesTurn ? batchLock() : "", (connection, watch) -> {
-                if (isConcurrent && isStopping.getAsBoolean()) {
+                if (isStopping.getAsBoolean()) {
                     throw new Rollback(); // This worker has been waiting for a connection or a lock.
                 }
-                progress.handleAll(connection, watch, calls, job -> claim(job, store), jobs, observed, isStopping);
+                progress.handleAll(connection, watch, calls, this::claim, jobs, observed, isStopping);
             });
         } catch (Calls.Silence | Calls.Crowded | Proof.UnknownOutcome outage) {
             if (!progress.failureOutranksOutage()) {
@@ -150,14 +163,15 @@ final class Attempt {
     }
 
     /** Throws {@link RejectedException} if the message cannot be claimed. */
-    private Claim claim(Job job, Store store) {
-        var claim = Claim.of(inbox, job.message, store.inOrder());
+    private Claim claim(Job job) {
+        var claim = Claim.of(inbox, job.message, new Claim.Origin(queue, isSerial));
         return job.taken == null ? claim : claim.forRetry(job.taken);
     }
 
     /** Claims a message that does not exist, and rolls that back. */
-    private void tryClaim(Store store, String prelude) throws Exception {
-        var trial = Claim.of(inbox, new Message(UUID.randomUUID().toString(), new byte[0]), store.inOrder());
+    private void tryClaim(String prelude) throws Exception {
+        var message = new Message(UUID.randomUUID().toString(), new byte[0]);
+        var trial = Claim.of(inbox, message, new Claim.Origin(queue, false));
         transact(trial, new Progress(), prelude, (connection, watch) -> {
             throw new Rollback();
         });
@@ -196,11 +210,11 @@ final class Attempt {
     }
 
     /** Classifies an error of the claim. */
-    private Result beforeHandler(Exception error, Store store) throws InterruptedException {
+    private Result beforeHandler(Exception error) throws InterruptedException {
         throwIfInterrupted(error);
         if (error instanceof Calls.Crowded) {
             return new Result(Kind.CROWDED, error.getMessage(), error);
-        } else if (Query.isTimeout(error) && acceptsOtherClaims(store)) {
+        } else if (Query.isTimeout(error) && acceptsOtherClaims()) {
             return new Result(Kind.CONTENDED, CONTENDED, null);
         } else if (error instanceof Claim.MustDefer) {
             return new Result(Kind.BEHIND);
@@ -218,12 +232,12 @@ final class Attempt {
     }
 
     /** Tells a lock on one message from a problem of the whole inbox, such as a locked table. */
-    private boolean acceptsOtherClaims(Store store) throws InterruptedException {
+    private boolean acceptsOtherClaims() throws InterruptedException {
         if (calls.watchdog.heartbeats.hasAbandoned()) {
             return false; // The lock may belong to one of our own dead connections, which is part of an outage.
         }
         try {
-            tryClaim(store, "set local statement_timeout = '3s';");
+            tryClaim("set local statement_timeout = '3s';");
             return true;
         } catch (Exception error) {
             throwIfInterrupted(error);

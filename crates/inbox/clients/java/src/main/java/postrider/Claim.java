@@ -4,15 +4,23 @@ import java.nio.charset.StandardCharsets;
 import java.util.HexFormat;
 import java.util.LinkedHashMap;
 import java.util.List;
+import java.util.stream.Stream;
 
 /**
  * The arguments of a claim.
  *
- * @param inOrder whether the message must stay behind the deferred messages of its aggregate
+ * @param origin null for the application's own claim, which ignores deferred messages
  * @param taken the number of the deferred message that is being retried, or null
  */
-record Claim(Inbox inbox, String source, String id, String aggregate, Object seq, byte[] hash, boolean inOrder,
+record Claim(Inbox inbox, String source, String id, String aggregate, Object seq, byte[] hash, Origin origin,
         Long taken) {
+    /**
+     * Where a loop or a processor has received the message.
+     *
+     * @param isSerial whether a retry must not run beside any other call for this queue, in any process
+     */
+    record Origin(String queue, boolean isSerial) {}
+
     /** The verdict {@code defer}: the aggregate has deferred messages. */
     static final class MustDefer extends RuntimeException {
         private static final long serialVersionUID = 1;
@@ -23,7 +31,8 @@ record Claim(Inbox inbox, String source, String id, String aggregate, Object seq
     }
 
     /** Throws {@link RejectedException} if the message cannot be claimed. */
-    static Claim of(Inbox inbox, Message message, boolean inOrder) {
+    static Claim of(Inbox inbox, Message message, Origin origin) {
+        boolean inOrder = origin != null;
         var seq = seqHeader(inbox, message);
         if (seq != null && !(seq instanceof Number)) {
             throw RejectedException.poison("the aggregate_seq header is not an integer");
@@ -36,7 +45,7 @@ record Claim(Inbox inbox, String source, String id, String aggregate, Object seq
                     "the aggregate_seq header must be a positive integer, and the aggregate at most 1000 bytes");
         }
         var aggregate = inOrder ? storableAggregate(message) : seq != null ? message.aggregate() : null;
-        return new Claim(inbox, inbox.source(), message.validId(), aggregate, seq, message.hash(), inOrder, null);
+        return new Claim(inbox, inbox.source(), message.validId(), aggregate, seq, message.hash(), origin, null);
     }
 
     /** The same claim for a retry, which uses the names under which the message was stored. */
@@ -44,7 +53,7 @@ record Claim(Inbox inbox, String source, String id, String aggregate, Object seq
         if (head.defect() != null) {
             throw RejectedException.poison(head.defect());
         }
-        return new Claim(inbox, head.source(), head.id(), head.aggregate(), head.seq(), hash, true, head.number());
+        return new Claim(inbox, head.source(), head.id(), head.aggregate(), head.seq(), hash, origin, head.number());
     }
 
     /** The sequence number, or null if the inbox does not check it or cannot accept it. */
@@ -80,7 +89,7 @@ record Claim(Inbox inbox, String source, String id, String aggregate, Object seq
 
     /** Claims the message, at any isolation level, and returns the verdict. */
     Query query() {
-        return new Query("select " + function() + "(?, ?, ?, null, ?, ?, ?, ?"
+        return call("select " + function() + "?, ?, ?, null, ?, ?, ?, ?"
                 + (taken == null ? "" : ", taken => " + taken)
                 + ") from set_config('postrider.any_isolation', 'on', true)",
                 inbox.consumer(), id, source, aggregate, seq, inbox.startAtOne(), hash);
@@ -97,8 +106,8 @@ record Claim(Inbox inbox, String source, String id, String aggregate, Object seq
             return row;
         });
         var first = claims.get(0);
-        return new Query("declare postrider_claims no scroll cursor for"
-                + " select " + first.function() + "(?, id, ?, null, aggregate, seq, ?, decode(hash, 'hex'))"
+        return first.call("declare postrider_claims no scroll cursor for"
+                + " select " + first.function() + "?, id, ?, null, aggregate, seq, ?, decode(hash, 'hex'))"
                 + " from json_to_recordset(?) as message (id text, aggregate text, seq bigint, hash text)"
                 // Each claim adds one character to a setting. A rollback to a savepoint undoes both.
                 + " where set_config('postrider.claims',"
@@ -116,7 +125,14 @@ record Claim(Inbox inbox, String source, String id, String aggregate, Object seq
                 + " and length(current_setting('postrider.claims', true)) <> " + fetched;
     }
 
+    /** The start of the call, up to the argument {@code consumer}. */
     private String function() {
-        return inOrder ? "postrider.inbox_claim_in_order" : "postrider.inbox_claim";
+        return origin != null ? "postrider.inbox_claim_from(?, ?, " : "postrider.inbox_claim(";
+    }
+
+    /** Puts the arguments of {@link #function} before the others. */
+    private Query call(String sql, Object... others) {
+        var first = origin != null ? Stream.<Object>of(origin.queue, origin.isSerial) : Stream.empty();
+        return new Query(sql, Stream.concat(first, Stream.of(others)).toArray());
     }
 }

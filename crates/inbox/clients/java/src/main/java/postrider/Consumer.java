@@ -10,17 +10,17 @@ import java.util.concurrent.locks.ReentrantLock;
 import java.util.function.BiConsumer;
 
 /**
- * The consumer loop. Messages that cannot be handled go to the queue {@code <queue>.parked}, or with
- * {@link Processor#retryFor} to the database.
+ * The consumer loop. A message that fails is stored in the database and retried, and the later messages of its
+ * aggregate wait behind it.
  *
- * <p>A message is acknowledged only after it was committed, stored or parked, and is never requeued. A loop that has
+ * <p>A message is acknowledged only after it was committed or stored, and is never requeued. A loop that has
  * been unable to use the database for its deadline leaves the queue to other consumers. No message is given up twice,
  * so an outage costs at most one delivery, however long it lasts.
  */
 public final class Consumer {
-    /** A failing message does not occupy the prefetch if it is deferred, so the default can be larger. */
-    private static final int DEFERRING_PREFETCH = 32;
-    /** How often an idle worker looks for chores. */
+    /** It depends on no other option, because a change can reorder messages during a deployment. */
+    private static final int DEFAULT_PREFETCH = 64;
+    /** How often an idle worker checks the subscription. */
     private static final Duration IDLE_WAIT = Duration.ofMillis(250);
 
     private final Processor processor;
@@ -33,7 +33,7 @@ public final class Consumer {
     private volatile Scheduler scheduler;
     private volatile Retries retries;
     private int partitions;
-    private int prefetch;
+    private int prefetch = DEFAULT_PREFETCH;
     private int workers = 1;
     private int batchSize = 1;
     private Duration batchWait = Duration.ZERO;
@@ -42,7 +42,7 @@ public final class Consumer {
     /**
      * Whether the loop is subscribed and able to handle messages.
      *
-     * @param reason null when ready, and otherwise starting, broker, database, parking, full or stopped
+     * @param reason null when ready, and otherwise starting, broker, database, full or stopped
      * @param detail the server's message without passwords, or empty
      */
     public record Status(boolean ready, String reason, String detail) {
@@ -70,15 +70,13 @@ public final class Consumer {
         this.broker = new Broker(factories);
         this.queue = queue;
         this.runner = processor.runner.forQueue(queue);
+        runner.isLoop = true;
         this.health = runner.reporter.health;
         health.set(broker, "starting", "");
         health.logReconnections();
     }
 
-    /**
-     * Sets how many unacknowledged messages RabbitMQ may deliver. The default is 1, or enough for the workers, and at
-     * least 32 with {@link Processor#retryFor}.
-     */
+    /** Sets how many unacknowledged messages RabbitMQ may deliver. The default is 64. */
     public Consumer prefetch(int count) {
         if (count < 1 || count > 65_535) {
             throw new IllegalArgumentException("prefetch must be between 1 and 65535");
@@ -98,14 +96,11 @@ public final class Consumer {
 
     /**
      * Consumes the queues that {@code postrider queue declare --partitions} has created, which RabbitMQ spreads over
-     * the replicas. They share the workers and the prefetch. The processor must have {@link Processor#retryFor}.
+     * the replicas. They share the workers and the prefetch.
      */
     public Consumer partitions(int count) {
         if (count < 1) {
             throw new IllegalArgumentException("partitions must be at least 1");
-        }
-        if (!processor.options.defers()) {
-            throw new IllegalStateException("partitions requires retryFor: call it on the processor first");
         }
         partitions = count;
         return this;
@@ -138,7 +133,7 @@ public final class Consumer {
      * threads of their own.
      */
     public void run(Handler handler) throws InterruptedException {
-        runner.attempt.hasWorkers = workers > 1;
+        runner.attempt.isSerial = workers == 1;
         runner.attempt.isStopping = () -> stopping.getCount() == 0 || Workers.isCancelled();
         Watchdog.Listener listener = this::onDatabaseProblem;
         running.lock();
@@ -154,7 +149,7 @@ public final class Consumer {
             var due = new Retries(runner);
             retries = due;
             Workers.runBeside(() -> consumeUntilStopped(handler, due), "postrider-retry-worker",
-                    processor.options.defers() ? workers : 0, () -> retry(handler, due), due::stop);
+                    workers, () -> retry(handler, due), due::stop);
         } finally {
             Workers.setShutdown(outer);
             runner.calls.watchdog.listeners.remove(listener);
@@ -202,9 +197,7 @@ public final class Consumer {
     }
 
     private void consumeUntilStopped(Handler handler, Retries due) throws InterruptedException {
-        int enough = workers == 1 && batchSize == 1 ? 1 : (int) Math.min(65_535, workers * Math.max(8, 2L * batchSize));
-        int count = prefetch > 0 ? prefetch : Math.max(enough, processor.options.defers() ? DEFERRING_PREFETCH : 1);
-        var queues = new Queues(queue, partitions, count);
+        var queues = new Queues(queue, partitions, prefetch);
         var jobs = new Scheduler(workers, batchSize, batchWait, queues.prefetch);
         var intake = new Intake(runner, processor.options, broker, queues, jobs);
         scheduler = jobs;
@@ -231,20 +224,22 @@ public final class Consumer {
             var batch = jobs.takeFull();
             if (batch.isEmpty()) {
                 intake.flush(); // Unsent acknowledgements take up prefetch, which this worker now needs.
-                intake.doChores();
+                intake.subscribeIfDue();
                 batch = jobs.take(IDLE_WAIT);
             }
             if (batch.isEmpty()) {
                 continue;
             }
             try {
-                runner.advance(batch, handler, job -> broker.park(job, processor.inbox().consumer(), queue));
+                runner.advance(batch, handler);
             } catch (InterruptedException stop) {
                 jobs.stop(); // No other worker may take the jobs that are given back.
                 acknowledge(jobs.giveBack(batch));
                 throw stop;
             }
-            intake.noteTurn(acknowledge(jobs.giveBack(batch)));
+            if (acknowledge(jobs.giveBack(batch))) {
+                intake.noteAcknowledged();
+            }
         }
     }
 

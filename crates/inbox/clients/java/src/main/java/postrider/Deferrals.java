@@ -4,9 +4,10 @@ import java.lang.System.Logger;
 import java.lang.System.Logger.Level;
 import java.util.Base64;
 import java.util.concurrent.atomic.AtomicBoolean;
+import java.util.function.Function;
 
-/** The store with {@code retryFor}: the deferred messages of one queue. The rules are in inbox_deferred.sql. */
-final class Deferrals extends Store {
+/** The deferred messages of one queue. It is thread-safe. The rules are in inbox_deferred.sql. */
+final class Deferrals {
     private static final Logger LOG = System.getLogger("postrider");
 
     /**
@@ -19,33 +20,21 @@ final class Deferrals extends Store {
     /** The answer of inbox_take. It has a job if the verdict is {@code retry}. */
     record Take(String verdict, Job job) {}
 
+    private final Inbox inbox;
+    private final Options options;
+    private final Calls calls;
     private final String queue;
     private final AtomicBoolean hasCheckedStranded = new AtomicBoolean();
     private volatile String bookmark;
 
     Deferrals(Inbox inbox, Options options, Calls calls, String queue) {
-        super(inbox, options, calls);
+        this.inbox = inbox;
+        this.options = options;
+        this.calls = calls;
         this.queue = queue;
     }
 
-    @Override
-    boolean inOrder() {
-        return true;
-    }
-
-    @Override
-    void check() throws Exception {
-        calls.call(new Query("select 'postrider.inbox_start_in_order'::regproc, 'postrider.inbox_defer'::regproc,"
-                + " 'postrider.inbox_take'::regproc, 'postrider.inbox_settle'::regproc"));
-    }
-
-    @Override
-    String[] start(Claim claim, boolean alone) throws Exception {
-        return calls.call(new Query(START + " from postrider.inbox_start_in_order(?, ?, ?, ?, ?)",
-                inbox.consumer(), claim.id(), claim.aggregate(), alone, inbox.source()).withLockTimeout());
-    }
-
-    @Override
+    /** Performs the step of storing, which also removes the note of the attempt. */
     Result save(Job job) throws Exception {
         var row = job.taken == null ? defer(job) : settle(job);
         job.noted = false;
@@ -58,12 +47,11 @@ final class Deferrals extends Store {
     }
 
     /** Warns once about deferred messages that this consumer will not retry. It never fails. */
-    void warnOfStranded() {
+    void warnOfStranded(boolean isAttended) {
         if (hasCheckedStranded.getAndSet(true)) {
             return;
         }
-        boolean defers = options.defers();
-        var query = new Query("select postrider.inbox_stranded(?, ?)", inbox.consumer(), defers ? queue : null);
+        var query = new Query("select postrider.inbox_stranded(?, ?)", inbox.consumer(), isAttended ? queue : null);
         try {
             var row = calls.call(query);
             if (row[0] != null) {
@@ -71,10 +59,7 @@ final class Deferrals extends Store {
             }
         } catch (Exception error) {
             hasCheckedStranded.set(!Query.isDisconnection(error));
-            // Without retryFor, the database need not have inbox_deferred.sql.
-            if (defers || !Query.sqlState(error).equals("42883")) {
-                LOG.log(Level.WARNING, "cannot look for stranded messages: " + Outage.describe(error));
-            }
+            LOG.log(Level.WARNING, "cannot look for stranded messages: " + Outage.describe(error));
         }
     }
 
@@ -123,5 +108,23 @@ final class Deferrals extends Store {
     private String[] settle(Job job) throws Exception {
         return callWithError(job, text -> new Query("select postrider.inbox_settle(?, ?, ?, ?, ?)",
                 job.taken.number(), job.taken.attempt(), options.retryFor, job.step.reason(), text));
+    }
+
+    /** Makes a call with the job's error text, and again in ASCII if the database's encoding lacks a character. */
+    private String[] callWithError(Job job, Function<String, Query> query) throws Exception {
+        var text = job.step.cause().text();
+        try {
+            return callToSave(job, query.apply(text));
+        } catch (Exception error) {
+            if (text == null || !Query.isUnrepresentable(error)) {
+                throw error;
+            }
+            return callToSave(job, query.apply(text.replaceAll("[^\\x01-\\x7f]", "?")));
+        }
+    }
+
+    /** A retry needs no proof, because its message stays in the database if this transaction is lost. */
+    private String[] callToSave(Job job, Query query) throws Exception {
+        return job.taken == null ? calls.callWithProof(query) : calls.call(query);
     }
 }

@@ -19,7 +19,6 @@ final class Handover {
     private final Health health;
     private final Duration deadline;
     private final boolean hasPartitions;
-    private final boolean defers;
     // These are values of System.nanoTime, or null.
     private volatile Long joinedAt;
     private volatile Long redeliveredAt;
@@ -27,11 +26,10 @@ final class Handover {
     /** The last count of the other consumers in this outage, or null. */
     private volatile Integer others;
 
-    Handover(Health health, Duration deadline, boolean hasPartitions, boolean defers) {
+    Handover(Health health, Duration deadline, boolean hasPartitions) {
         this.health = health;
         this.deadline = deadline;
         this.hasPartitions = hasPartitions;
-        this.defers = defers;
     }
 
     /** Notes that this loop or another subscribes. */
@@ -66,8 +64,7 @@ final class Handover {
         if (others != null && earlier != null && others > earlier) {
             noteJoined();
         }
-        boolean alone = consumers != null && consumers == 1;
-        var peers = new Peers(since(joinedAt), since(redeliveredAt), hasPartitions, defers, alone);
+        var peers = new Peers(since(joinedAt), since(redeliveredAt), hasPartitions);
         boolean resigns = Judge.mustResign(health.unableFor(), deadline, holds.getAsBoolean(), peers);
         if (resigns) {
             noteJoined(); // The loop may return at once, if the queue has no other consumer.

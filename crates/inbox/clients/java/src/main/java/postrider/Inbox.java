@@ -15,7 +15,7 @@ import java.time.Duration;
  */
 public record Inbox(String consumer, String source, boolean checkSequence, boolean startAtOne) {
     public Inbox {
-        // The database would raise the same error as for a bad message id, and every message would be parked.
+        // The database would raise the same error as for a bad message id, and every message would be stopped.
         if (consumer.isEmpty() || consumer.getBytes(StandardCharsets.UTF_8).length > 255
                 || source.getBytes(StandardCharsets.UTF_8).length > 255) {
             throw new IllegalArgumentException("the consumer name must have 1 to 255 bytes, the source at most 255");
@@ -38,7 +38,7 @@ public record Inbox(String consumer, String source, boolean checkSequence, boole
         if (database.getAutoCommit()) {
             throw new IllegalStateException("a claim must commit with the handler's work: turn auto-commit off");
         }
-        var row = Claim.of(this, message, false).query().fetchFromPrimary(database);
+        var row = Claim.of(this, message, null).query().fetchFromPrimary(database);
         return Verdict.parse(row[0]) == Verdict.PROCESS;
     }
 

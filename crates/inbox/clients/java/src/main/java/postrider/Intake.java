@@ -11,12 +11,10 @@ import java.util.concurrent.atomic.AtomicBoolean;
 /**
  * Keeps a loop subscribed for as long as it can work. It is thread-safe.
  *
- * <p>The free workers do the chores of subscribing and of probing the database. A loop whose workers all hang therefore
- * does not subscribe again, and leaves the queue to other processes.
+ * <p>The free workers do the subscribing. A loop whose workers all hang therefore does not subscribe again, and
+ * leaves the queue to other processes.
  */
 final class Intake {
-    /** The time between two probes of the database in a loop that has nothing else to do. */
-    private static final long PROBE_NANOS = TimeUnit.SECONDS.toNanos(5);
     private static final long SUPERVISION_MILLIS = 250;
     /** The time after which RabbitMQ no longer counts the consumers that have just left. */
     private static final long DEPARTURE_MILLIS = 1000;
@@ -29,15 +27,10 @@ final class Intake {
     private final Scheduler jobs;
     private final Handover handover;
     private final Outage outage;
-    private final boolean defers;
     private final AtomicBoolean isSubscribing = new AtomicBoolean();
-    private final AtomicBoolean isProbing = new AtomicBoolean();
     private volatile Subscription subscription;
     private volatile long subscribeAt = System.nanoTime();
-    private volatile long probeAt;
     private volatile boolean isClosed;
-    /** Whether subscribing has not raised the number of consumers, as with a standby of a quorum queue. */
-    private volatile boolean isUncounted;
 
     Intake(Runner runner, Options options, Broker broker, Queues queues, Scheduler jobs) {
         this.runner = runner;
@@ -45,34 +38,19 @@ final class Intake {
         this.broker = broker;
         this.queues = queues;
         this.jobs = jobs;
-        this.handover = new Handover(health, options.deadline(), queues.hasPartitions(), options.defers());
+        this.handover = new Handover(health, options.deadline(), queues.hasPartitions());
         this.outage = new Outage("cannot consume from " + queues.name);
-        this.defers = options.defers();
-        postponeProbe();
     }
 
-    /** Subscribes or probes the database, if that is due. With retryFor, the search for retries is the probe. */
-    void doChores() throws InterruptedException {
-        if (subscription == null) {
-            if (isDue(subscribeAt) && jobs.canSubscribe() && isSubscribing.compareAndSet(false, true)) {
-                subscribe();
-            }
-        } else if (!defers && isDue(probeAt) && jobs.isEmpty() && isProbing.compareAndSet(false, true)) {
-            try {
-                runner.probe();
-            } finally {
-                postponeProbe();
-                isProbing.set(false);
-            }
+    void subscribeIfDue() {
+        if (subscription == null && System.nanoTime() - subscribeAt >= 0 && jobs.canSubscribe()
+                && isSubscribing.compareAndSet(false, true)) {
+            subscribe();
         }
     }
 
-    /** Notes that a worker has ended its turn, and whether that has led to an acknowledgement. */
-    void noteTurn(boolean hasAcknowledged) {
-        postponeProbe();
-        if (hasAcknowledged) {
-            outage.reset();
-        }
+    void noteAcknowledged() {
+        outage.reset();
     }
 
     /** Sends the acknowledgements that are waiting. */
@@ -114,7 +92,7 @@ final class Intake {
     /** Follows a resignation, because only leaving shows whether the queue has another consumer. */
     private void subscribeIfUnattended() {
         try {
-            if (!isClosed && Judge.mayReturn(defers, queues.hasPartitions())) {
+            if (!isClosed && Judge.mayReturn(queues.hasPartitions())) {
                 open(true);
             }
         } catch (IOException | TimeoutException | ShutdownSignalException error) {
@@ -131,10 +109,7 @@ final class Intake {
             if (ifUnattended && !Integer.valueOf(0).equals(queues.countConsumers(connection))) {
                 return;
             }
-            // Only a loop without retryFor needs to know whether it is counted.
-            var before = defers ? null : queues.countConsumers(connection);
             opened = queues.subscribe(connection, jobs, handover::noteRedelivery);
-            isUncounted = before != null && before > 0 && before.equals(queues.countConsumers(connection));
         } finally {
             if (opened == null) {
                 connection.abort(Broker.CLOSE_TIMEOUT_MILLIS);
@@ -150,7 +125,6 @@ final class Intake {
             return;
         }
         health.clear(broker);
-        postponeProbe();
         var closed = new CompletableFuture<Void>();
         opened.onEnd(() -> {
             retryAfter(LEFT.equals(opened.endReason()) ? "starting" : "broker", opened.endReason());
@@ -172,7 +146,7 @@ final class Intake {
             if (isClosed || current.endReason() != null) {
                 return;
             }
-            if (handover.mustResign(jobs::holds, () -> countConsumers(current))
+            if (handover.mustResign(jobs::holds, () -> queues.countConsumers(current.connection()))
                     && isSubscribing.compareAndSet(false, true)) {
                 current.flush();
                 current.end(LEFT);
@@ -184,22 +158,8 @@ final class Intake {
         });
     }
 
-    /** Returns how many loops are subscribed, including this one, or null if RabbitMQ does not tell. */
-    private Integer countConsumers(Subscription current) {
-        var count = queues.countConsumers(current.connection());
-        return count != null && count > 0 && isUncounted ? Integer.valueOf(count + 1) : count;
-    }
-
     private void retryAfter(String reason, String detail) {
         health.set(broker, reason, detail);
         subscribeAt = System.nanoTime() + TimeUnit.MILLISECONDS.toNanos(outage.delayAfter(detail));
-    }
-
-    private void postponeProbe() {
-        probeAt = System.nanoTime() + PROBE_NANOS;
-    }
-
-    private static boolean isDue(long time) {
-        return System.nanoTime() - time >= 0;
     }
 }

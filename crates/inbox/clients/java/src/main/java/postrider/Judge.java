@@ -52,10 +52,8 @@ final class Judge {
      * @param joinedAgo the time since a consumer last subscribed, or since this loop last gave up its subscription
      * @param redeliveredAgo the time since the loop received a redelivered message
      * @param partitions whether the queue has partitions, which have no delivery limit
-     * @param defers whether the loops have {@code retryFor}
-     * @param alone whether RabbitMQ shows no consumer besides this loop
      */
-    record Peers(Duration joinedAgo, Duration redeliveredAgo, boolean partitions, boolean defers, boolean alone) {
+    record Peers(Duration joinedAgo, Duration redeliveredAgo, boolean partitions) {
         static final Duration NEVER = Duration.ofDays(36_500);
     }
 
@@ -109,12 +107,12 @@ final class Judge {
     /** Whether a loop that has been unable to use the database for this long gives up its subscription. */
     static boolean mustResign(Duration unable, Duration deadline, boolean holds, Peers peers) {
         // A message that arrives this late was probably given up in the same outage, by this loop or another.
-        // With retryFor, that does not apply to a standby that was about to leave.
-        var late = peers.defers() ? deadline.plus(HEAD_START.dividedBy(2)) : deadline;
+        // That does not apply to a standby that was about to leave.
+        var late = deadline.plus(HEAD_START.dividedBy(2));
         boolean wasPassedOn = unable.minus(peers.redeliveredAgo()).compareTo(late) >= 0
                 && peers.redeliveredAgo().compareTo(peers.joinedAgo()) <= 0;
         // An idle loop that has subscribed during the outage is there because nobody else was.
-        boolean isLast = peers.joinedAgo().compareTo(unable) < 0 || peers.alone() && !peers.defers();
+        boolean isLast = peers.joinedAgo().compareTo(unable) < 0;
         boolean mustStay = holds ? wasPassedOn && !peers.partitions() : isLast;
         return isOverdue(Collections.min(List.of(unable, peers.joinedAgo())), deadline, holds) && !mustStay;
     }
@@ -124,7 +122,7 @@ final class Judge {
      *
      * <p>It would then keep its messages, and so block a standby that recovers first. Only partitions move on.
      */
-    static boolean mayReturn(boolean defers, boolean partitions) {
-        return !defers || partitions;
+    static boolean mayReturn(boolean partitions) {
+        return partitions;
     }
 }

@@ -90,6 +90,11 @@ public record Message(String id, String type, Map<String, Object> headers, byte[
                 : text(kind).replace("\\", "\\\\").replace("/", "\\/") + "/" + text(key);
     }
 
+    /** How often a quorum queue has delivered it before. */
+    long deliveryCount() {
+        return headers.get("x-delivery-count") instanceof Number count ? count.longValue() : 0;
+    }
+
     private static String text(Object header) {
         return header instanceof byte[] bytes ? new String(bytes, StandardCharsets.UTF_8) : header.toString();
     }

@@ -23,7 +23,6 @@ class Metrics {
         EARLY("Claims that came before a predecessor."),
         STALE("Deliveries whose sequence number was already passed."),
         RETRIES("Failures that are followed by another attempt."),
-        PARKED("Messages parked."),
         UNIQUE_VIOLATIONS("Handler failures on a unique constraint."),
         DEFERRED("Messages stored in the database for later."),
         STOPPED("Deferred messages that stopped and wait for an operator.");

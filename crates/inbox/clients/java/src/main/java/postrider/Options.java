@@ -9,15 +9,11 @@ final class Options {
     private static final Duration MARGIN = Duration.ofSeconds(5);
 
     int attempts = 8;
-    Duration earlyWait = Duration.ofSeconds(5);
     int statementTimeoutMillis = STATEMENT_TIMEOUT_MILLIS;
     OutcomeListener listener = (message, outcome, duration) -> {};
-    /** Null unless messages are deferred. */
-    Duration retryFor;
-
-    boolean defers() {
-        return retryFor != null;
-    }
+    Duration retryFor = Duration.ofDays(3);
+    /** The application has set {@code retryFor} or called {@code runDue}, so it retries what the processor stores. */
+    volatile boolean runsRetries;
 
     /** For how long a wait for the database may show no sign of life. */
     Duration deadline() {

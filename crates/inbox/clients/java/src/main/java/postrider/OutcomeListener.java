@@ -6,8 +6,8 @@ import java.time.Duration;
 @FunctionalInterface
 public interface OutcomeListener {
     /**
-     * The outcome is "process", "duplicate", "stale" or "retry", or a {@link RejectedException.Reason} in lower case.
-     * With {@link Processor#retryFor}, "deferred" and "stopped" replace those reasons.
+     * The outcome is "process", "duplicate", "stale", "retry", "deferred" or "stopped". If {@link Processor#process}
+     * rejects the message, it is the {@link RejectedException.Reason} in lower case.
      */
     void onOutcome(Message message, String outcome, Duration duration);
 }

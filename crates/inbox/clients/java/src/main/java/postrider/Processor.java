@@ -14,6 +14,9 @@ import javax.sql.DataSource;
 /**
  * Runs handlers in inbox transactions, through failures and database outages. It connects on first use, and is
  * thread-safe once configured. Calls from several threads take turns, unless {@link #concurrent} allows otherwise.
+ *
+ * <p>Inside a framework, call {@link #runDue} about once a second. Until its first call, the processor stores nothing
+ * unless {@link #retryFor} is set, and {@link #process} retries or rejects a message by itself.
  */
 public final class Processor implements AutoCloseable {
     /** A longer time could overflow PostgreSQL's interval, and would make no difference. */
@@ -22,7 +25,7 @@ public final class Processor implements AutoCloseable {
     private static final String TAKING_TURNS = "several threads share this Processor, and their calls of process()"
             + " take turns: call concurrent() on it if the handler can run beside itself";
 
-    /** The calls of each kind take turns. A retry runs beside a delivery, which may be waiting for it. */
+    /** The calls of each kind take turns. A delivery may be waiting for a retry, so the database keeps them apart. */
     private enum Call { PROCESS, RUN_DUE }
 
     final Options options = new Options();
@@ -52,15 +55,15 @@ public final class Processor implements AutoCloseable {
     }
 
     /**
-     * Stores a message that fails in the database, with the later messages of its aggregate behind it, and retries it
-     * for this long. Nothing is parked or rejected then, and {@link #attempts} and {@link #earlyWait} do not apply. A
-     * {@link Consumer} runs the retries by itself. Inside a framework, call {@link #runDue}.
+     * Sets for how long a deferred message is retried. The default is three days. A {@link Consumer} runs the retries
+     * by itself. Inside a framework, this is a promise to call {@link #runDue}.
      */
     public Processor retryFor(Duration limit) {
         if (limit.isNegative() || limit.isZero()) {
             throw new IllegalArgumentException("retryFor must be positive");
         }
         options.retryFor = limit.compareTo(FOREVER) < 0 ? limit : FOREVER;
+        options.runsRetries = true;
         return this;
     }
 
@@ -85,18 +88,15 @@ public final class Processor implements AutoCloseable {
         return this;
     }
 
-    /** Sets how often the handler may fail. Outages do not count. The default is 8. */
+    /**
+     * Sets how often a message without an aggregate is attempted before it is deferred, while the next one waits. This
+     * does not apply to a {@link Consumer} with several workers. Outages do not count. The default is 8.
+     */
     public Processor attempts(int limit) {
         if (limit < 1) {
             throw new IllegalArgumentException("attempts must be at least 1");
         }
         options.attempts = limit;
-        return this;
-    }
-
-    /** Sets how long a message waits for a missing predecessor. The default is 5 seconds. */
-    public Processor earlyWait(Duration limit) {
-        options.earlyWait = Objects.requireNonNull(limit, "earlyWait");
         return this;
     }
 
@@ -121,33 +121,31 @@ public final class Processor implements AutoCloseable {
 
     /**
      * Returns when the message may be acknowledged. Waits for as long as the database is unusable, because a
-     * requeue would use up a delivery. With {@link #retryFor}, it returns {@link Verdict#IN_PROGRESS} for a message
-     * that it has stored, and waits while the storage is full.
+     * requeue would use up a delivery. It returns {@link Verdict#IN_PROGRESS} for a message that it has stored, and
+     * waits while the storage is full.
      *
-     * @throws RejectedException if the message must be parked or dead-lettered
+     * @throws RejectedException if the message must be dead-lettered, because nothing would retry it
      */
     public Verdict process(Message message, Handler handler) throws InterruptedException {
         var job = new Job(message, null);
         Object turn = isConcurrent ? Claim.storableAggregate(message) : Call.PROCESS;
         inUse.readLock().lockInterruptibly();
         try {
-            if (isConcurrent && inUse.getReadLockCount() > 1) {
-                runner.attempt.hasWorkers = true;
-            } else if (!isConcurrent && turns.isTaken(turn) && !hasWarnedOfTurns.getAndSet(true)) {
+            if (!isConcurrent && turns.isTaken(turn) && !hasWarnedOfTurns.getAndSet(true)) {
                 System.getLogger("postrider").log(Level.WARNING, TAKING_TURNS);
             }
             turns.await(turn);
             while (!job.isDone()) {
                 TimeUnit.NANOSECONDS.sleep(job.due - System.nanoTime());
-                if (job.result.kind() == Result.Kind.EARLY) {
+                if (job.step.action() == Step.Action.WAIT && job.step.cause().kind() == Result.Kind.EARLY) {
                     turns.leave(turn); // Another caller may be waiting with the missing message.
                     turns.await(turn);
                 }
                 runner.advance(List.of(job), handler);
             }
-            runner.deferrals.warnOfStranded();
+            runner.warnOfStranded();
         } catch (InterruptedException stop) {
-            if (job.result.kind() == Result.Kind.REJECTED) {
+            if (job.step.action() == Step.Action.REJECT) {
                 // The caller must learn that this was the last attempt, or the message would return for ever.
                 Thread.currentThread().interrupt();
                 return job.verdict();
@@ -167,9 +165,7 @@ public final class Processor implements AutoCloseable {
      * returns, unless it has already begun a retry.
      */
     public int runDue(Handler handler) throws InterruptedException {
-        if (!options.defers()) {
-            throw new IllegalStateException("runDue needs a processor with retryFor");
-        }
+        options.runsRetries = true;
         Object turn = isConcurrent ? null : Call.RUN_DUE;
         inUse.readLock().lockInterruptibly();
         try {
@@ -177,7 +173,7 @@ public final class Processor implements AutoCloseable {
             runner.reporter.metrics();
             int count = new Retries(runner).runDue(handler);
             if (runner.reporter.health.status().ready()) {
-                runner.deferrals.warnOfStranded();
+                runner.warnOfStranded();
             }
             return count;
         } finally {

@@ -31,11 +31,11 @@ record Query(String sql, Object... parameters) {
     }
 
     /**
-     * The same query, which refuses an inbox before version 11. That version added the function. The server resolves
+     * The same query, which refuses an inbox before version 12. That version added the function. The server resolves
      * the name when it parses the query, so nothing runs on such an inbox.
      */
     Query onSupportedInbox() {
-        return new Query(sql + " where 'postrider.inbox_require_writable'::regproc is not null", parameters);
+        return new Query(sql + " where 'postrider.inbox_rename_queue'::regproc is not null", parameters);
     }
 
     /** The same query, which waits only briefly for a lock, because a handler in another process may hold that. */

@@ -3,7 +3,7 @@ package postrider;
 import java.time.Instant;
 import java.util.Locale;
 
-/** The message was not handled. Park or dead-letter it instead of acknowledging it. */
+/** The message was not handled. Dead-letter it instead of acknowledging it. */
 public final class RejectedException extends RuntimeException {
     private static final long serialVersionUID = 1;
 

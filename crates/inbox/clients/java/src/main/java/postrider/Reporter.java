@@ -106,7 +106,6 @@ final class Reporter {
         return switch (job.result.kind()) {
             case EARLY -> Counter.EARLY;
             case MISMATCH -> Counter.MISMATCHES;
-            case PARKED, REJECTED -> Counter.PARKED;
             case RETRYING, BLOCKED, STOPPED -> job.history.isRetry ? null : Counter.DEFERRED;
             case FAILED, POISON ->
                     Query.sqlState(job.result.error()).equals("23505") ? Counter.UNIQUE_VIOLATIONS : null;
@@ -120,10 +119,14 @@ final class Reporter {
         }
     }
 
-    /** A failure is logged when it has been stored, together with what has become of the message. */
+    /** A failure is logged together with what has become of the message. */
     private void log(Job job) {
         var result = job.result;
         var cause = job.step.cause();
+        if (job.step.action() == Step.Action.WAIT && cause == result) {
+            logFailure(Level.WARNING, job + ": failure " + job.history.failures, cause);
+            return;
+        }
         switch (result.kind()) {
             case PROCESS, DUPLICATE, CONFLICT -> LOG.log(Level.DEBUG, () -> job + ": " + result.kind());
             case STALE -> LOG.log(Level.WARNING, job + " is stale and was not handled, because its aggregate is"
@@ -132,19 +135,22 @@ final class Reporter {
             case OUTAGE -> LOG.log(Level.WARNING, job + ": cannot use the database, retrying: " + result.text());
             case LOCKED -> LOG.log(Level.WARNING, job + ": waiting for a lock: " + result.text());
             case CROWDED -> LOG.log(Level.WARNING, job + ": waiting for a database connection: " + result.text());
-            case CONTENDED -> LOG.log(Level.WARNING, job + ": " + result.text());
-            case UNPARKABLE -> LOG.log(Level.WARNING, "cannot park " + job + ", retrying: " + result.text());
-            case COUNTED -> logFailure(Level.WARNING, job + ": failure " + result.attempts(), cause);
+            case CONTENDED, WORN -> LOG.log(Level.WARNING, job + ": " + result.text());
             case RETRYING, BLOCKED -> {
-                if (cause == Result.NONE) {
+                if (cause == Result.NONE || cause.kind() == Result.Kind.WORN) {
                     LOG.log(Level.DEBUG, () -> job + ": deferred");
                 } else {
                     logFailure(Level.WARNING, job + ": " + cause.kind() + ", deferred", cause);
                 }
             }
             case STOPPED -> logFailure(Level.ERROR,
-                    job + " has stopped and waits for an operator, see `postrider inbox list`", cause);
-            case PARKED -> LOG.log(Level.ERROR, job + ": " + job.step.outcome() + ", parked: " + cause.text());
+                    job + " has stopped and waits for an operator, and `postrider inbox list` shows the reason", cause);
+            case UNATTENDED -> {
+                if (!job.isDone()) {
+                    logFailure(Level.WARNING, job + " is kept in this process, because runDue has not been called",
+                            cause);
+                }
+            }
             case FULL -> {
                 long now = System.nanoTime();
                 if (now - lastFull.getAndSet(now) >= FULL_LOG_NANOS) {

@@ -13,14 +13,6 @@ import java.util.Optional;
  * <p>The libraries of all languages are tested against the same cases, in crates/inbox/tests/routes.json.
  */
 record Route(String exchange, String key) {
-    /** The headers from which the route of a parked message is restored. */
-    static Map<String, Object> headers(Message message, String queue) {
-        return Map.of("inbox_parked_queue", queue,
-                "inbox_parked_message_id", Objects.toString(message.id(), ""),
-                "inbox_parked_exchange", message.envelope().getExchange(),
-                "inbox_parked_routing_key", message.envelope().getRoutingKey());
-    }
-
     static Message restore(Message message) {
         var envelope = message.envelope();
         if (!"".equals(envelope.getExchange())) {

@@ -1,14 +1,12 @@
 package postrider;
 
-import java.io.IOException;
 import java.lang.System.Logger;
 import java.lang.System.Logger.Level;
 import java.sql.SQLException;
+import java.time.Instant;
 import java.util.List;
 import java.util.Objects;
-import java.util.concurrent.Callable;
 import java.util.concurrent.TimeUnit;
-import java.util.concurrent.TimeoutException;
 import java.util.concurrent.locks.Lock;
 import java.util.concurrent.locks.ReadWriteLock;
 import java.util.concurrent.locks.ReentrantReadWriteLock;
@@ -22,22 +20,17 @@ import postrider.Step.Action;
 final class Runner {
     private static final Logger LOG = System.getLogger("postrider");
 
-    /** Publishes a message to the parking queue. */
-    interface Parker {
-        void park(Job job) throws IOException, TimeoutException, InterruptedException;
-    }
-
-    private record Mode(Policy policy, Store store) {}
-
     final Calls calls;
     final Reporter reporter;
     final Attempt attempt;
     final Deferrals deferrals;
+    /** A loop always runs its retries. */
+    boolean isLoop;
 
     private final Inbox inbox;
     private final Options options;
-    private final Mode parking;
-    private final Mode deferring;
+    private final Policy policy;
+    private final Notes notes;
     /** Deliveries and retries share it. It is fair, so no handler starts while one is waiting to run alone. */
     private final ReadWriteLock gate;
 
@@ -51,10 +44,10 @@ final class Runner {
         this.calls = calls;
         this.gate = gate;
         this.reporter = new Reporter(inbox.consumer(), queue, options);
-        this.attempt = new Attempt(inbox, calls, reporter);
+        this.notes = new Notes(inbox, calls);
+        this.attempt = new Attempt(inbox, queue, calls, notes, reporter);
         this.deferrals = new Deferrals(inbox, options, calls, queue);
-        this.parking = new Mode(new Policy.Parking(options), new Failures(inbox, options, calls));
-        this.deferring = new Mode(new Policy.Deferring(), deferrals);
+        this.policy = new Policy(options);
     }
 
     /** The runner of the same processor for another queue, with a status and metrics of its own. */
@@ -71,67 +64,58 @@ final class Runner {
     void check(boolean hasPartitions) throws SQLException {
         reporter.metrics();
         try {
-            attempt.check(mode().store);
+            attempt.check();
             if (hasPartitions) {
                 deferrals.adoptPartitions();
             }
-            deferrals.warnOfStranded();
+            warnOfStranded();
         } catch (Exception error) {
             throw error instanceof SQLException own ? own : new SQLException(Query.describe(error), error);
         }
     }
 
-    /** Like the method below, but leaves the parking to the caller. */
-    void advance(List<Job> jobs, Handler handler) throws InterruptedException {
-        advance(jobs, handler, null);
+    void warnOfStranded() {
+        deferrals.warnOfStranded(isAttended());
     }
 
     /**
      * Performs the first job's steps until it is done or has to pause. The others share its attempt.
      *
-     * <p>A later job is stored or parked only in its own turn. It would otherwise overtake the earlier messages of its
+     * <p>A later job is stored only in its own turn. It would otherwise overtake the earlier messages of its
      * aggregate, which were rolled back with it.
      *
      * <p>If a handler has failed and also interrupted its thread, this records the failure before it throws.
      */
-    void advance(List<Job> jobs, Handler handler, Parker parker) throws InterruptedException {
+    void advance(List<Job> jobs, Handler handler) throws InterruptedException {
         var job = jobs.get(0);
         job.tried = true;
         if (job.step.action() == Action.WAIT) {
-            attemptInTurn(jobs, handler).forEach(it -> decide(it.job(), it.result(), System.nanoTime()));
+            for (var ended : attemptInTurn(jobs, handler)) {
+                ended.job().history.inPlace = staysInPlace(ended.job());
+                decide(ended.job(), ended.result());
+            }
         }
         var interrupted = jobs.stream().filter(it -> it.interrupt != null).findFirst().orElse(null);
         if (interrupted == null) {
-            setAside(job, parker);
+            store(job);
             return;
         }
         // The job gets no turn of its own, so it is stored now unless it would overtake another.
         var earlier = jobs.subList(0, jobs.indexOf(interrupted));
         if (earlier.stream().noneMatch(it -> Objects.equals(it.key, interrupted.key))) {
-            setAside(interrupted, parker);
+            store(interrupted);
         }
         throw interrupted.interrupt;
     }
 
-    /** Lets an idle loop notice an outage before it is given messages. */
-    void probe() throws InterruptedException {
-        try {
-            mode().store.probe();
-            reporter.databaseWorks();
-        } catch (Exception error) {
-            Workers.throwIfInterrupted(error);
-            if (!(error instanceof Calls.Crowded)) {
-                LOG.log(Level.WARNING, "cannot use the database: " + Outage.describe(error));
-                reporter.health.set(reporter, "database", Outage.describe(error));
-            }
-        }
-    }
-
     /** Asks the policy for the job's next step, and reports the result. */
-    void decide(Job job, Result result, long nowNanos) {
+    void decide(Job job, Result result) {
         job.result = result;
-        job.step = mode().policy.next(job.step, job.history, result, nowNanos);
-        job.due = nowNanos + TimeUnit.MILLISECONDS.toNanos(Outage.jittered(job.step.pauseMillis()));
+        job.step = policy.next(job.step, job.history, result);
+        if (job.firstFailedAt == null && job.history.failures > 0) {
+            job.firstFailedAt = Instant.now();
+        }
+        job.due = System.nanoTime() + TimeUnit.MILLISECONDS.toNanos(Outage.jittered(job.step.pauseMillis()));
         reporter.report(job);
     }
 
@@ -141,10 +125,10 @@ final class Runner {
         var outer = Workers.setShutdown(() -> true);
         try {
             for (var job : jobs) {
-                mode().store.cancelNote(job);
+                notes.cancelNote(job);
                 if (job.taken != null && !job.isDone()) {
-                    decide(job, new Result(Kind.INTERRUPTED), System.nanoTime());
-                    decide(job, deferrals.save(job), System.nanoTime());
+                    decide(job, new Result(Kind.INTERRUPTED));
+                    decide(job, deferrals.save(job));
                 }
             }
         } catch (Exception error) {
@@ -154,50 +138,43 @@ final class Runner {
         }
     }
 
-    /** The application can call {@link Processor#retryFor} after this runner was created. */
-    private Mode mode() {
-        return options.defers() ? deferring : parking;
+    /** Whether something retries the messages that are stored. */
+    private boolean isAttended() {
+        return isLoop || options.runsRetries;
+    }
+
+    /** After an interrupt, this process makes no further attempt. */
+    private boolean staysInPlace(Job job) {
+        return attempt.isSerial && job.taken == null && job.message.aggregate() == null && job.interrupt == null;
     }
 
     private List<Progress.JobResult> attemptInTurn(List<Job> jobs, Handler handler) throws InterruptedException {
         var turn = turn(jobs.get(0).isAlone());
         turn.lockInterruptibly();
         try {
-            return attempt.run(jobs, handler, mode().store);
+            return attempt.run(jobs, handler, isAttended());
         } finally {
             turn.unlock();
         }
     }
 
-    private void setAside(Job job, Parker parker) throws InterruptedException {
+    private void store(Job job) throws InterruptedException {
         if (job.step.action() == Action.STORE) {
-            decide(job, resultOf(() -> mode().store.save(job)), System.nanoTime());
-        }
-        if (job.step.action() == Action.PARK) {
-            decide(job, resultOf(() -> park(job, parker)), System.nanoTime());
+            decide(job, save(job));
         }
     }
 
-    private Result park(Job job, Parker parker) throws Exception {
-        // Any other message has set the baseline with its failure, or does not need one.
-        if (job.step.cause().kind() == Kind.INVALID) {
-            mode().store.setBaseline(job);
-        }
-        if (parker == null) {
-            return new Result(Kind.REJECTED);
-        }
+    /** Performs the step of storing, and turns an error of the database into its result. */
+    private Result save(Job job) throws InterruptedException {
         try {
-            parker.park(job);
-            return new Result(Kind.PARKED);
-        } catch (IOException | TimeoutException | RuntimeException error) {
-            return new Result(Kind.UNPARKABLE, Outage.describe(error), error);
-        }
-    }
-
-    /** Performs a step, and turns an error of the database into its result. */
-    private static Result resultOf(Callable<Result> step) throws InterruptedException {
-        try {
-            return step.call();
+            if (isAttended()) {
+                return deferrals.save(job);
+            }
+            if ("failed".equals(job.step.reason()) || "poison".equals(job.step.reason())) {
+                notes.setBaseline(job);
+            }
+            notes.cancelNote(job);
+            return new Result(Kind.UNATTENDED);
         } catch (Exception error) {
             Workers.throwIfInterrupted(error);
             if (error instanceof Calls.Crowded) {

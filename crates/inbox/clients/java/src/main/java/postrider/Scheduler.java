@@ -147,8 +147,8 @@ final class Scheduler {
             if (outages == 0) {
                 pause();
             }
-        } else if (first.result.kind() != Result.Kind.PARKED && first.result.kind() != Result.Kind.UNPARKABLE) {
-            outages = 0; // Parking says nothing about the database.
+        } else {
+            outages = 0;
         }
         var settled = batch.stream().filter(Job::isDone).toList();
         settled.forEach(jobs::remove);

@@ -3,15 +3,15 @@ package postrider;
 /**
  * What the runner does next with a message.
  *
- * @param cause the result that has led to storing or parking, or {@link Result#NONE}
- * @param reason the reason that is stored or parked with the message, or null
+ * @param cause the result that has led to this step, or {@link Result#NONE}
+ * @param reason the reason that is stored with the message or given to the caller, or null
  * @param pauseMillis the time before the action, without jitter
  * @param problem why the loop is not ready meanwhile, or null
  * @param outcome what the application is told now, or null
  */
 record Step(Action action, Result cause, String reason, long pauseMillis, String problem, String outcome) {
-    /** Waiting is followed by an attempt. */
-    enum Action { ACKNOWLEDGE, WAIT, STORE, PARK }
+    /** Waiting is followed by an attempt. Only a processor that stores nothing rejects a message. */
+    enum Action { ACKNOWLEDGE, WAIT, STORE, REJECT }
 
     static Step acknowledge() {
         return new Step(Action.ACKNOWLEDGE, Result.NONE, null, 0, null, null);
@@ -29,8 +29,8 @@ record Step(Action action, Result cause, String reason, long pauseMillis, String
         return new Step(Action.STORE, cause, reason, 0, null, null);
     }
 
-    static Step park(Result cause, String reason) {
-        return new Step(Action.PARK, cause, reason, 0, null, null);
+    static Step reject(Result cause, String reason) {
+        return new Step(Action.REJECT, cause, reason, 0, null, reason);
     }
 
     Step reporting(String newOutcome) {

@@ -54,7 +54,7 @@ final class Subscription {
         synchronized (acks) {
             for (var job : settled) {
                 isDue |= acks.settle(job.delivery.getEnvelope().getDeliveryTag(), job.queue);
-                // After a crash, a handled message is only a duplicate, but a parked one would be parked again.
+                // After a crash, a handled message is only a duplicate, but one without an id would be stored again.
                 isDue |= job.result.kind() != Result.Kind.PROCESS && job.result.kind() != Result.Kind.DUPLICATE;
             }
             if (!isDue && !hasTimer) {

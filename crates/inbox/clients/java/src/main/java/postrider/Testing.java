@@ -116,8 +116,7 @@ public final class Testing {
                 throw error;
             }
         });
-        var result = job.result;
-        if (job.isDone() && (thrown.isEmpty() || result.kind() == Result.Kind.HANDLED)) {
+        if (job.isDone() && thrown.isEmpty()) {
             return job.verdict();
         }
         var failure = thrown.isEmpty() ? ownFailure(job) : thrown.get(0);
@@ -130,13 +129,14 @@ public final class Testing {
     /** Says why an attempt has failed although its handler has thrown nothing. */
     private static Throwable ownFailure(Job job) {
         var result = job.result;
-        if (result.kind() == Result.Kind.EARLY) {
-            return result.asRejection("early");
+        if (job.step.cause().kind() == Result.Kind.EARLY) {
+            return job.rejection("early");
         }
         if (result.kind() == Result.Kind.OUTAGE && Query.sqlState(result.error()).matches("3F000|42883")) {
             return new IllegalStateException("this database has no inbox: call Testing.install first", result.error());
         }
-        return Objects.requireNonNullElse(result.error(), job.step.cause().error());
+        var error = result.error() != null ? result.error() : job.step.cause().error();
+        return error != null ? error : new IllegalStateException(job + " waits for another message or transaction");
     }
 
     /** Opens a transaction on the connection, or a savepoint if the test has one open. */

@@ -11,8 +11,8 @@ public enum Verdict {
     /** The aggregate is already past this sequence number. */
     STALE,
     /**
-     * Another worker holds a lease on the message. From {@link Processor#process}, it means that a processor with
-     * {@link Processor#retryFor} has stored the message, which may now be acknowledged.
+     * Another worker holds a lease on the message. From {@link Processor#process}, it means that the message is stored,
+     * and may now be acknowledged.
      */
     IN_PROGRESS,
     /** A lease expired, so the side effect may or may not have happened. */

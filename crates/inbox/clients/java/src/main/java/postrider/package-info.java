@@ -20,7 +20,7 @@
  * <dt>Watchdog
  * <dd>Judge, Watch, Watchdog, Heartbeats, SessionQueries, Calls
  * <dt>Handling
- * <dd>Job, Result, Step, Policy, Claim, Progress, Attempt, Runner, Scheduler, Turns, Workers, Store, Failures,
+ * <dd>Job, Result, Step, Policy, Claim, Progress, Attempt, Runner, Scheduler, Turns, Workers, Notes,
  * Deferrals, StoredProperties, Retries, Reporter, Callbacks
  * <dt>Broker
  * <dd>Broker, Queues, Subscription, Acknowledgements, AmqpUrl, Handover, Intake

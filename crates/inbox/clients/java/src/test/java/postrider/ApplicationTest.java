@@ -53,7 +53,8 @@ class ApplicationTest {
     }
 
     private static Processor processor(Transactions transactions) {
-        return new Processor(new Inbox(UUID.randomUUID().toString()), transactions).retryFor(Duration.ofDays(1));
+        return new Processor(new Inbox(UUID.randomUUID().toString()), transactions).attempts(1)
+                .retryFor(Duration.ofDays(1));
     }
 
     private static Message message(Object aggregate) {

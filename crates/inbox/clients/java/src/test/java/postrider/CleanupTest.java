@@ -117,7 +117,7 @@ class CleanupTest {
         var inbox = new Inbox(UUID.randomUUID().toString());
         calls = 0;
         try (var processor = new Processor(inbox, transactions); var observer = Subject.PLAIN.getConnection()) {
-            processor.retryFor(Duration.ofDays(1)).runner.reporter.reportTo(new Metrics() {
+            processor.attempts(1).retryFor(Duration.ofDays(1)).runner.reporter.reportTo(new Metrics() {
                 @Override
                 void handlerEnded(long nanos) {
                     reach("metrics");

@@ -61,19 +61,6 @@ class CommitsTest {
     }
 
     @ParameterizedTest
-    @FieldSource("postrider.Subject#KINDS")
-    void aFailureIsCountedAlthoughThatCommitIsSpoiled(Kind kind) throws Exception {
-        try (var subject = new Subject(kind, false)) {
-            for (var spoiler : Subject.spoilers()) {
-                var message = message();
-                subject.beforeCommit.addAll(spoiler);
-                assertThrows(RejectedException.class, () -> subject.processor.process(message, FAIL));
-                assertEquals(FAILURE, subject.fateOf(message));
-            }
-        }
-    }
-
-    @ParameterizedTest
     @FieldSource("ADAPTERS")
     void theNextClaimDecidesIfTheQuestionFails(Kind kind) throws Exception {
         try (var subject = new Subject(kind)) {

@@ -5,7 +5,6 @@ import static org.junit.jupiter.api.Assertions.assertThrows;
 import static org.junit.jupiter.api.Assertions.assertTrue;
 
 import java.sql.Connection;
-import java.time.Duration;
 import java.util.ArrayList;
 import java.util.List;
 import java.util.UUID;
@@ -50,18 +49,20 @@ class ConsumerTest {
     @Test
     void anotherErrorBesideAnInterruptEndsTheLoopAndIsAnAttempt() {
         var settled = new ArrayList<String>();
-        processor.retryFor(Duration.ofDays(1));
         consumer.onSettled((message, outcome) -> settled.add(outcome));
         assertThrows(InterruptedException.class, () -> consumer.run(ConsumerTest::timeOut));
         assertEquals(List.of("retry"), settled);
     }
 
     @Test
-    void aProcessorRejectsSuchAMessageAtItsLastAttemptAndKeepsTheInterrupt() {
+    void aProcessorRejectsSuchAMessageOnlyAsPoisonAndKeepsTheInterrupt() {
         var message = new Message("E-1", new byte[0]);
-        try (var limited = processor.attempts(2)) {
-            assertThrows(InterruptedException.class, () -> limited.process(message, ConsumerTest::timeOut));
-            assertThrows(RejectedException.class, () -> limited.process(message, ConsumerTest::timeOut));
+        try (processor) {
+            assertThrows(InterruptedException.class, () -> processor.process(message, ConsumerTest::timeOut));
+            assertThrows(RejectedException.class, () -> processor.process(message, (received, database) -> {
+                Thread.currentThread().interrupt();
+                throw RejectedException.poison("a bad row");
+            }));
             assertTrue(Thread.interrupted());
         }
     }
@@ -106,7 +107,6 @@ class ConsumerTest {
 
     @Test
     void withSeveralWorkersAHandlersInterruptOnlyFailsItsMessage() throws Exception {
-        processor.retryFor(Duration.ofDays(1));
         consumer.workers(2).onSettled((message, outcome) -> consumer.stop()).run((message, database) -> {
             Thread.currentThread().interrupt();
             Thread.sleep(60_000);

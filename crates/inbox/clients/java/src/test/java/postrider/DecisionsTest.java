@@ -7,7 +7,6 @@ import java.math.BigDecimal;
 import java.nio.file.Files;
 import java.nio.file.Path;
 import java.sql.SQLException;
-import java.time.Duration;
 import java.util.ArrayList;
 import java.util.Arrays;
 import java.util.HashMap;
@@ -76,14 +75,14 @@ class DecisionsTest {
 
     @Test
     void theOutageOfAnotherMessageExplainsALostConnection() {
-        var policy = new Policy.Parking(new Options());
+        var policy = new Policy(new Options());
         var history = new Policy.History(false);
         var lost = new Result(Result.Kind.LOST);
-        var step = policy.next(Step.waitFor(0), history, lost, 0);
-        policy.next(Step.waitFor(0), new Policy.History(false), new Result(Result.Kind.OUTAGE), 0);
-        step = policy.next(step, history, lost, 0);
+        var step = policy.next(Step.waitFor(0), history, lost);
+        policy.next(Step.waitFor(0), new Policy.History(false), new Result(Result.Kind.OUTAGE));
+        step = policy.next(step, history, lost);
         assertEquals(Step.Action.WAIT, step.action());
-        assertEquals("failed", policy.next(step, history, lost, 0).reason());
+        assertEquals("failed", policy.next(step, history, lost).reason());
     }
 
     private Map<String, Object> observe(Map<?, ?> row, Object mode) {
@@ -91,7 +90,6 @@ class DecisionsTest {
         var metrics = new Recorded();
         var options = new Options();
         options.attempts = 12;
-        options.retryFor = mode.equals("parking") ? null : Duration.ofDays(1);
         options.listener = (message, outcome, duration) -> {
             outcomes.add(outcome);
             throw new IllegalStateException("an error of the listener must change nothing");
@@ -101,12 +99,13 @@ class DecisionsTest {
         int retry = Math.max(1, number(row, "retry"));
         var taken = mode.equals("retry") ? new Deferrals.Taken(1, retry, "", "decided", null, null, null) : null;
         var job = new Job(new Message("decided", new byte[0]), null, taken);
+        job.history.inPlace = Boolean.TRUE.equals(row.get("in_place"));
         for (int time = 0; time < Math.max(1, number(row, "times")); time++) {
-            ((List<?>) row.get("history")).forEach(kind -> runner.decide(job, result(kind, row), 0));
+            ((List<?>) row.get("history")).forEach(kind -> runner.decide(job, result(kind, row)));
         }
         List.of(outcomes, levels, metrics.counted).forEach(List::clear);
 
-        runner.decide(job, result(row.get("result"), row), number(row, "elapsed_ms") * 1_000_000L);
+        runner.decide(job, result(row.get("result"), row));
         var status = runner.reporter.health.status();
         assertEquals(status.ready(), metrics.isConnected);
         var observed = new HashMap<String, Object>();
@@ -124,7 +123,7 @@ class DecisionsTest {
 
     private static Result result(Object kind, Map<?, ?> row) {
         var error = new SQLException("out of stock", (String) row.get("sqlstate"));
-        return new Result(Result.Kind.parse((String) kind), error.getMessage(), error, number(row, "attempts"), null);
+        return new Result(Result.Kind.parse((String) kind), error.getMessage(), error);
     }
 
     private static int number(Map<?, ?> row, String name) {

@@ -144,7 +144,6 @@ public final class Driver {
             stopped.acquireUninterruptibly();
         }));
         processor.attempts(3)
-                .earlyWait(Duration.ofMillis(number("EARLY_WAIT_MS")))
                 .onOutcome((message, outcome, duration) -> {
                     if (!message.type().equals("placed")) {
                         System.out.println("outcome " + message.id() + " " + outcome);

@@ -218,12 +218,10 @@ class HelpersTest {
         assertThrows(IllegalArgumentException.class, () -> DatabaseUrl.dataSource(null));
         var processor = new Processor(new Inbox("c"), "postgres://db/shop");
         assertThrows(IllegalArgumentException.class, () -> processor.retryFor(Duration.ZERO));
-        assertThrows(IllegalStateException.class, () -> processor.runDue((received, connection) -> { }));
         assertThrows(IllegalArgumentException.class, () -> AmqpUrl.factories(""));
         assertRefused(IllegalArgumentException.class, "cacertfile", () -> AmqpUrl.factories("amqps://mq?cacertfile=a"));
         var consumer = new Consumer(processor, "amqp://mq", "orders");
         assertRefused(IllegalArgumentException.class, "at least 1", () -> consumer.partitions(0));
-        assertRefused(IllegalStateException.class, "requires retryFor", () -> consumer.partitions(4));
     }
 
     private static void assertRefused(Class<? extends Exception> type, String text, Executable call) {

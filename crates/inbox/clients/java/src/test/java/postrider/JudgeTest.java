@@ -36,8 +36,7 @@ class JudgeTest {
     Stream<DynamicTest> mustResign() throws IOException {
         return cases("resign").map(row -> dynamicTest((String) row.get("name"), () -> {
             var peers = new Peers(seconds(row, "joined_ago_s"), seconds(row, "redelivered_ago_s"),
-                    Boolean.TRUE.equals(row.get("partitions")), Boolean.TRUE.equals(row.get("defers")),
-                    Boolean.TRUE.equals(row.get("alone")));
+                    Boolean.TRUE.equals(row.get("partitions")));
             assertEquals(row.get("expect"), Judge.mustResign(seconds(row, "unable_s"), new Options().deadline(),
                     (Boolean) row.get("holds"), peers));
         }));
@@ -46,7 +45,7 @@ class JudgeTest {
     @TestFactory
     Stream<DynamicTest> mayReturn() throws IOException {
         return cases("return").map(row -> dynamicTest((String) row.get("name"), () -> assertEquals(row.get("expect"),
-                Judge.mayReturn((Boolean) row.get("defers"), (Boolean) row.get("partitions")))));
+                Judge.mayReturn((Boolean) row.get("partitions")))));
     }
 
     @Test

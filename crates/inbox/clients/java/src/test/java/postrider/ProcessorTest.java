@@ -2,6 +2,7 @@ package postrider;
 
 import static org.junit.jupiter.api.Assertions.assertEquals;
 import static org.junit.jupiter.api.Assertions.assertFalse;
+import static org.junit.jupiter.api.Assertions.assertNull;
 import static org.junit.jupiter.api.Assertions.assertThrows;
 import static org.junit.jupiter.api.Assertions.assertTrue;
 
@@ -29,6 +30,7 @@ import java.util.UUID;
 import java.util.concurrent.CopyOnWriteArrayList;
 import java.util.concurrent.CyclicBarrier;
 import java.util.concurrent.FutureTask;
+import java.util.concurrent.atomic.AtomicInteger;
 import java.util.stream.Stream;
 import org.junit.jupiter.api.AfterEach;
 import org.junit.jupiter.api.BeforeEach;
@@ -108,6 +110,21 @@ class ProcessorTest {
     }
 
     @Test
+    void nothingIsStoredUntilRunDueHasBeenCalled() throws Exception {
+        processor.attempts(2);
+        var calls = new AtomicInteger();
+        assertEquals(Verdict.PROCESS, processor.process(message("1", 1),
+                (message, database) -> (calls.incrementAndGet() <= 3 ? fail : succeed).handle(message, database)));
+        var plain = new Message("2", new byte[0]);
+        assertEquals(2, assertThrows(RejectedException.class, () -> processor.process(plain, fail)).attempts());
+        assertNull(stored("message_id"));
+
+        assertEquals(0, processor.runDue(succeed));
+        assertEquals(Verdict.IN_PROGRESS, processor.process(message("3", 2), fail));
+        assertEquals("3 retrying", stored("message_id, state"));
+    }
+
+    @Test
     void anUnusableNumberOrMalformedPropertiesStopARetry() throws Exception {
         processor.retryFor(DAY);
         assertEquals(Verdict.IN_PROGRESS, processor.process(message("1", 0), succeed));
@@ -164,16 +181,18 @@ class ProcessorTest {
 
     @Test
     void aRejectedFirstNumberStaysTheBaseline() throws Exception {
-        processor.attempts(1).earlyWait(Duration.ZERO);
-        assertThrows(RejectedException.class, () -> processor.process(message("5", 5), fail));
+        processor.attempts(1);
+        assertThrows(RejectedException.class, () -> processor.process(message("5", 5), (message, database) -> {
+            throw RejectedException.poison("a bad row");
+        }));
         assertThrows(RejectedException.class, () -> processor.process(message("6", 6), succeed));
         processor.process(message("5", 5), succeed);
-        assertEquals(List.of("5 exhausted", "6 early", "5 process"), outcomes);
+        assertEquals(List.of("5 poison", "6 early", "5 process"), outcomes);
     }
 
     @Test
     void anEarlyMessageGivesItsTurnToItsPredecessor() throws Exception {
-        processor.earlyWait(Duration.ofMinutes(1)).process(message("1", 1), succeed);
+        processor.process(message("1", 1), succeed);
         var early = new FutureTask<>(() -> processor.process(message("3", 3), succeed));
         var caller = new Thread(early);
         caller.start();
@@ -193,8 +212,9 @@ class ProcessorTest {
         Handler early = (message, database) -> other.claim(database, message("9", 9));
         assertEquals(RejectedException.Reason.MISMATCH,
                 assertThrows(RejectedException.class, () -> processor.process(message("2", null), mismatch)).reason());
+        var plain = new Message("3", new byte[0]);
         assertEquals(RejectedException.Reason.EARLY,
-                assertThrows(RejectedException.class, () -> processor.process(message("3", null), early)).reason());
+                assertThrows(RejectedException.class, () -> processor.process(plain, early)).reason());
         assertThrows(RejectedException.class, () -> processor.process(message("4", null), (message, database) -> {
             database.rollback();
             mismatch.handle(message, database);
@@ -301,7 +321,7 @@ class ProcessorTest {
         var series = page.lines().filter(line -> line.startsWith("postrider_inbox_") && !line.contains("_seconds_"))
                 .map(line -> line.replaceAll("postrider_inbox_|\\{.*queue=\"orders\".*}|\\.0$", ""));
         assertEquals(Set.of("handled_total 1", "duplicates_total 0", "mismatches_total 0", "early_total 0",
-                "stale_total 0", "retries_total 1", "parked_total 0", "unique_violations_total 0", "deferred_total 1",
+                "stale_total 0", "retries_total 1", "unique_violations_total 0", "deferred_total 1",
                 "stopped_total 0", "in_progress 0"), Set.copyOf(series.toList()));
         assertTrue(page.lines().anyMatch(it -> it.matches("postrider_inbox_handler_seconds_bucket.*le=\"0.005\".*")));
 

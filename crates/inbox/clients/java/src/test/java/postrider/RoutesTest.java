@@ -25,11 +25,6 @@ class RoutesTest {
             var message = receive(headers, (List<?>) row.get("delivered"));
             assertEquals(row.get("expect"), route(message));
             assertEquals(row.get("expect"), route(receive(headers, route(message))), "deferred");
-            for (var queue : List.of("reports", "elsewhere")) {
-                headers.putAll(table(Route.headers(message, "reports")));
-                message = receive(headers, List.of("", queue));
-                assertEquals(row.get("expect"), route(message), "moved to " + queue);
-            }
         }));
     }
 

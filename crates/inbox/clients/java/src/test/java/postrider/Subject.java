@@ -69,16 +69,9 @@ final class Subject implements AutoCloseable {
     };
 
     Subject(Kind kind) throws SQLException {
-        this(kind, true);
-    }
-
-    Subject(Kind kind, boolean defers) throws SQLException {
         pool.setDataSource(source);
         pool.setMaximumPoolSize(1);
-        processor = kind.create().apply(this).attempts(1);
-        if (defers) {
-            processor.retryFor(Duration.ofDays(1));
-        }
+        processor = kind.create().apply(this).attempts(1).retryFor(Duration.ofDays(1));
     }
 
     static Transactions spring(DataSource pool) {
