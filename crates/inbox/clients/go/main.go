@@ -2,7 +2,7 @@
 //
 //	go build -o worker && DATABASE_URL=postgres://… AMQP_URL=amqp://… ./worker QUEUE
 //
-// A message that fails is retried for three days. If ATTEMPTS is set, it is parked after that many failures instead.
+// A message that fails is retried for three days.
 package main
 
 import (
@@ -11,9 +11,7 @@ import (
 	"log/slog"
 	"os"
 	"os/signal"
-	"strconv"
 	"syscall"
-	"time"
 
 	"github.com/jackc/pgx/v5"
 
@@ -27,7 +25,7 @@ func work(ctx context.Context, _ inbox.Delivery, tx pgx.Tx) error {
 
 func main() {
 	if len(os.Args) < 2 {
-		log.Fatal("usage: [ATTEMPTS=number] worker QUEUE")
+		log.Fatal("usage: worker QUEUE")
 	}
 	log.SetOutput(os.Stdout)
 	slog.SetLogLoggerLevel(slog.LevelDebug)
@@ -35,15 +33,7 @@ func main() {
 	defer stop()
 	config := inbox.Config{Queue: os.Args[1], DatabaseURL: os.Getenv("DATABASE_URL"), AMQPURL: os.Getenv("AMQP_URL")}
 	// Eight workers allow for one call per second that times out after five seconds.
-	options := inbox.Options{Config: config, RetryFor: 3 * 24 * time.Hour, Workers: 8}
-	if text := os.Getenv("ATTEMPTS"); text != "" {
-		attempts, err := strconv.Atoi(text)
-		if err != nil {
-			log.Fatal("ATTEMPTS must be a number")
-		}
-		config.Attempts = attempts
-		options = inbox.Options{Config: config}
-	}
+	options := inbox.Options{Config: config, Workers: 8}
 	if err := inbox.New("report-worker").ConsumeWith(ctx, work, options); err != nil {
 		log.Fatal(err)
 	}

@@ -2,7 +2,7 @@
 //
 //     npm ci && DATABASE_URL=postgres://… AMQP_URL=amqp://… node worker.mjs QUEUE
 //
-// A message that fails is retried for three days. If ATTEMPTS is set, it is parked after that many failures instead.
+// A message that fails is retried for three days.
 
 import { consume } from 'postrider';
 
@@ -19,9 +19,7 @@ await consume('report-worker', work, {
   databaseUrl: process.env.DATABASE_URL,
   amqpUrl: process.env.AMQP_URL,
   // Use more workers than the failures per second times the seconds that a failing attempt takes.
-  ...(process.env.ATTEMPTS
-    ? { attempts: Number(process.env.ATTEMPTS) }
-    : { retryForMs: 3 * 24 * 3600 * 1000, workers: 8 }),
+  workers: 8,
   signal: stop.signal,
   logger: { debug: console.log, warn: console.log },
 });

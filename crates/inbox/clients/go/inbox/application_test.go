@@ -157,7 +157,3 @@ func TestStrandedMessagesAreReportedOnce(t *testing.T) {
 		equal(t, strings.Count(log.String(), "WARN"), 1)
 	}
 }
-
-func TestPartitionsNeedRetryFor(t *testing.T) {
-	contains(t, fmt.Sprint(inbox.New("c").ConsumeWith(ctx, succeed, inbox.Options{Config: quiet, Partitions: 2})), "needs RetryFor")
-}

@@ -6,12 +6,16 @@ import (
 	"crypto/rand"
 	"errors"
 	"fmt"
+	"reflect"
 	"sync/atomic"
 	"time"
 )
 
 // For how long batches take turns after one of them had a conflict.
 const turns = 30 * time.Second
+
+// Half of the deliveries after which a quorum queue of RabbitMQ 4 drops a message by default.
+const wornDeliveries = 10
 
 var errContended = errors.New("another transaction holds this message or its aggregate")
 
@@ -20,9 +24,8 @@ var errContended = errors.New("another transaction holds this message or its agg
 type attempt[T any] struct {
 	*calls
 	database   transactor[T]
-	store      store
+	store      *deferrals
 	reporter   *reporter
-	concurrent bool // Other handlers may be running in this process.
 	turnsUntil atomic.Pointer[time.Time]
 
 	hasReadOnlyRole atomic.Bool // The role's transactions are read-only by default.
@@ -35,7 +38,7 @@ type jobResult struct {
 
 // check returns an error unless the database accepts a claim. The trial claim is rolled back.
 func (a *attempt[T]) check(ctx context.Context, timeout time.Duration) error {
-	trial, err := a.inbox.newClaim(Message{ID: rand.Text()}, a.store.inOrder())
+	trial, err := a.inbox.newClaim(Message{ID: rand.Text()}, &origin{queue: a.store.queue})
 	if err == nil {
 		err = a.claimAnd(ctx, nil, trial, &record{}, timeout, false, func(T, *watch) error { return errRollback })
 	}
@@ -94,7 +97,10 @@ func (a *attempt[T]) handle(ctx context.Context, jobs []*job, handler HandlerOf[
 		return nil, err
 	}
 	if first.message.Redelivered && !first.noted && first.taken == nil {
-		refusal, err := a.noteStart(ctx, a.store, first, c, first.alone() || !a.concurrent)
+		if a.store.attended.Load() && isWorn(first.message) {
+			return []jobResult{{first, result{kind: kindWorn}}}, nil
+		}
+		refusal, err := a.noteStart(ctx, first, c)
 		if err != nil {
 			return nil, err
 		}
@@ -106,7 +112,7 @@ func (a *attempt[T]) handle(ctx context.Context, jobs []*job, handler HandlerOf[
 	takeTurn := len(jobs) > 1 && until != nil && time.Now().Before(*until)
 	err = a.claimAnd(ctx, first, c, r, a.timeout(), takeTurn, func(argument T, t *watch) error {
 		a.reporter.databaseWorks(first)
-		return r.handleAll(t, a.inbox, c.inOrder, jobs, func(j *job) error {
+		return r.handleAll(t, a.inbox, c.origin, jobs, func(j *job) error {
 			lent, takeBack := lend(argument, t.session)
 			defer takeBack()
 			err := t.runHandler(func(ctx context.Context) error { return a.call(ctx, handler, j.message, lent) })
@@ -130,6 +136,13 @@ func (a *attempt[T]) handle(ctx context.Context, jobs []*job, handler HandlerOf[
 	}
 }
 
+// isWorn reports whether a message is stored before any handler runs. Each crash costs all prefetched messages a
+// delivery, so the broker could otherwise drop it.
+func isWorn(m Delivery) bool {
+	count := reflect.ValueOf(m.Headers["x-delivery-count"])
+	return (count.CanInt() && count.Int() >= wornDeliveries) || (count.CanUint() && count.Uint() >= wornDeliveries)
+}
+
 // blame returns the recorded failure, unless an earlier handler of the batch may have caused it.
 func (a *attempt[T]) blame(r *record) []jobResult {
 	if !r.failureCounts() {
@@ -141,7 +154,7 @@ func (a *attempt[T]) blame(r *record) []jobResult {
 
 // claimOf returns the claim for a job, or ErrPoison if it cannot be claimed.
 func (a *attempt[T]) claimOf(j *job) (claim, error) {
-	c, err := a.inbox.newClaim(j.message.Message, a.store.inOrder())
+	c, err := a.inbox.newClaim(j.message.Message, &origin{a.store.queue, a.config.Workers == 1})
 	if t := j.taken; t != nil {
 		c.ID, c.Aggregate, c.Seq, c.source, c.taken = t.ID, t.Aggregate, t.Seq, t.Source, &t.Number
 		err = cmp.Or(t.defect, err)
@@ -215,7 +228,7 @@ func beforeHandler(err error) result {
 	case errors.Is(err, ErrMismatch):
 		return resultOf(kindMismatch, err)
 	case errors.Is(err, ErrPoison), isAboutTheMessage(err):
-		return invalid(err)
+		return resultOf(kindInvalid, err)
 	case isConflict(err):
 		return resultOf(kindConflict, err)
 	}

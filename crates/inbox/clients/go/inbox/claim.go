@@ -9,32 +9,38 @@ import (
 	"unicode/utf8"
 )
 
-// supportedInbox refuses an inbox before version 11, which added this function. The server resolves the name when it
+// supportedInbox refuses an inbox before version 12, which added this function. The server resolves the name when it
 // parses a statement, so nothing runs on such an inbox.
-const supportedInbox = " where 'postrider.inbox_require_writable'::regproc is not null"
+const supportedInbox = " where 'postrider.inbox_rename_queue'::regproc is not null"
 
 // anyIsolation is a FROM clause that allows a claim at every isolation level.
 const anyIsolation = "set_config('postrider.any_isolation', 'on', true)"
 
-// claim has the arguments of postrider.inbox_claim or postrider.inbox_claim_in_order that differ between messages.
+// claim has the arguments of postrider.inbox_claim or postrider.inbox_claim_from that differ between messages.
 type claim struct {
 	ID        string  `json:"id"`
 	Hash      string  `json:"hash"`
 	Aggregate *string `json:"aggregate"`
 	Seq       *string `json:"seq"`
 
-	source  string
-	inOrder bool   // The claim respects deferred messages.
-	taken   *int64 // The number of the deferred message that is being retried.
+	source string
+	origin *origin // With it, the claim respects deferred messages.
+	taken  *int64  // The number of the deferred message that is being retried.
+}
+
+// origin says who makes a claim, if that is a loop or a processor.
+type origin struct {
+	queue  string
+	serial bool // Retries and deliveries exclude each other, in all processes.
 }
 
 // newClaim returns ErrPoison if the message cannot be claimed.
-func (i Inbox) newClaim(m Message, inOrder bool) (claim, error) {
+func (i Inbox) newClaim(m Message, from *origin) (claim, error) {
 	if m.usableID() == nil {
 		return claim{}, fmt.Errorf("%w: its id is missing or is not valid text", ErrPoison)
 	}
-	aggregate, seq, err := i.position(m, inOrder)
-	return claim{ID: m.ID, Hash: m.hash(), Aggregate: aggregate, Seq: seq, source: i.Source, inOrder: inOrder}, err
+	aggregate, seq, err := i.position(m, from != nil)
+	return claim{ID: m.ID, Hash: m.hash(), Aggregate: aggregate, Seq: seq, source: i.Source, origin: from}, err
 }
 
 // position returns the aggregate and the sequence number to pass to the database. With inOrder, the aggregate is
@@ -75,12 +81,13 @@ func (i Inbox) position(m Message, inOrder bool) (aggregate, seq *string, err er
 
 // claimStatement makes a claim and returns the verdict. The FROM clause prepares the transaction for that.
 func (i Inbox) claimStatement(c claim, from string) statement {
-	const shared = "($1, $2, $3, null, $6, $7::text::bigint, $4, decode($5, 'hex')"
+	const shared = "$1, $2, $3, null, $6, $7::text::bigint, $4, decode($5, 'hex')"
 	arguments := []any{i.Consumer, c.ID, c.source, i.StartAtOne, c.Hash, c.Aggregate, c.Seq}
-	if c.inOrder {
-		return statement{"select postrider.inbox_claim_in_order" + shared + ", $8) from " + from, append(arguments, c.taken)}
+	if c.origin == nil {
+		return statement{"select postrider.inbox_claim(" + shared + ") from " + from, arguments}
 	}
-	return statement{"select postrider.inbox_claim" + shared + ") from " + from, arguments}
+	query := "select postrider.inbox_claim_from($9, $10, " + shared + ", $8) from " + from
+	return statement{query, append(arguments, c.taken, c.origin.queue, c.origin.serial)}
 }
 
 // countClaim adds one character to a setting for each claim. A rollback to a savepoint undoes both.
@@ -88,16 +95,13 @@ const countClaim = "set_config('postrider.claims', concat(current_setting('postr
 
 // declareClaims prepares at least one claim. Each is made only when it is fetched from postrider_claims.
 func (i Inbox) declareClaims(claims []claim) statement {
-	function := "postrider.inbox_claim"
-	if claims[0].inOrder {
-		function = "postrider.inbox_claim_in_order"
-	}
 	query := `declare postrider_claims no scroll cursor for
-		select ` + function + `($1::text, id, $2::text, null, aggregate, seq, $3::boolean, decode(hash, 'hex'))
+		select postrider.inbox_claim_from($5::text, $6::boolean,
+			$1::text, id, $2::text, null, aggregate, seq, $3::boolean, decode(hash, 'hex'))
 		from json_to_recordset($4::text::json) as message (id text, hash text, aggregate text, seq bigint)
 		where ` + countClaim
 	encoded, _ := json.Marshal(claims) // Strings always have an encoding.
-	return statement{query, []any{i.Consumer, i.Source, i.StartAtOne, string(encoded)}}
+	return statement{query, []any{i.Consumer, i.Source, i.StartAtOne, string(encoded), claims[0].origin.queue, claims[0].origin.serial}}
 }
 
 // checkClaims returns a statement that fails if a handler has undone a claim, by rolling back to a savepoint of an

@@ -157,13 +157,6 @@ func checkSpoiledCommits[T any](t *testing.T, database inbox.Database[T]) {
 		equal(t, must(processor.Process(ctx, numbered("a", 1), decline)), inbox.Deferred)
 		contains(t, storedErrors(t), "declined")
 	})
-	forEachSpoiler(t, "counting", func(t *testing.T, statements []string) {
-		options := inbox.Options{Config: quiet}
-		options.Attempts = 1
-		processor := processorIn(t, beforeCommit(t, database, "inbox_record_failure", spoil(statements...)), options)
-		contains(t, fmt.Sprint(errorOf(processor.Process(ctx, numbered("a", 1), decline))), "exhausted")
-		equal(t, text(t, "select concat(sum(attempts)) from postrider.inbox where consumer = $1", t.Name()), "1")
-	})
 }
 
 func TestTheNextClaimDecidesIfTheQuestionFails(t *testing.T) {

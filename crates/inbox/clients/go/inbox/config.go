@@ -7,23 +7,25 @@ import (
 	"time"
 )
 
-const defaultStatementTimeout = 30 * time.Second
+const (
+	defaultStatementTimeout = 30 * time.Second
+	// It depends on no other setting, because a change of the prefetch can reorder a quorum queue.
+	defaultPrefetch = 64
+)
 
 // Config configures a consumer. A [Processor] ignores AMQPURL and Prefetch.
 type Config struct {
 	DatabaseURL string
 	// AMQPURL is one URL, or several separated by commas, which are tried in turn.
 	AMQPURL string
-	// Queue is the queue to consume. Messages that cannot be handled go to Queue + ".parked". For a processor
+	// Queue is the queue to consume. For a processor
 	// it is optional: it labels the metrics and spans, and says whose deferred messages RunDue retries.
 	Queue string
-	// Prefetch is how many unacknowledged messages RabbitMQ may deliver. The default is 1, or enough for the
-	// workers and batches. With RetryFor it is at least 32.
+	// Prefetch is how many unacknowledged messages RabbitMQ may deliver. The default is 64.
 	Prefetch uint16
-	// Attempts is how often the handler may fail. Outages do not count. The default is 8.
+	// Attempts is how often a single worker tries a message without an aggregate before others may overtake it.
+	// The default is 8.
 	Attempts int
-	// EarlyWait is how long a message waits for a missing predecessor. The default is 5 seconds.
-	EarlyWait time.Duration
 	// StatementTimeout limits each SQL statement. The default is 30 seconds, and a negative value disables it.
 	StatementTimeout time.Duration
 	// Logger defaults to slog.Default().
@@ -35,12 +37,11 @@ type Config struct {
 type Options struct {
 	Config
 
-	// RetryFor keeps each aggregate in order while its handler fails. A message that fails is stored in the database,
-	// with the later messages of its aggregate, and is retried for this long. It then stops and waits for an
-	// operator. Nothing is parked, and Attempts and EarlyWait do not apply. The default of zero turns this off.
+	// RetryFor is how long a deferred message is retried before it stops and waits for an operator. The default is
+	// three days. A processor that has this setting defers even before its first call of RunDue.
 	RetryFor time.Duration
 	// Partitions is the number that was given to `postrider queue declare --partitions`. The consumer then subscribes
-	// to all partitions of Queue, and RabbitMQ spreads them over the replicas. It needs RetryFor.
+	// to all partitions of Queue, and RabbitMQ spreads them over the replicas.
 	Partitions int
 	// Workers is how many aggregates are handled concurrently, each on its own connection. The default is 1.
 	Workers int
@@ -58,18 +59,11 @@ type Options struct {
 
 func (c Options) withDefaults() Options {
 	c.Workers, c.BatchSize = min(max(c.Workers, 1), math.MaxUint16), min(max(c.BatchSize, 1), math.MaxUint16)
-	prefetch := 1
-	if c.Workers > 1 || c.BatchSize > 1 {
-		prefetch = min(c.Workers*max(8, 2*c.BatchSize), math.MaxUint16)
-	}
-	if c.RetryFor > 0 {
-		prefetch = max(prefetch, 32)
-	}
-	c.Prefetch = cmp.Or(c.Prefetch, uint16(prefetch))
+	c.Prefetch = cmp.Or(c.Prefetch, defaultPrefetch)
+	c.RetryFor = cmp.Or(c.RetryFor, 3*24*time.Hour)
 	c.Health = cmp.Or(c.Health, new(Health))
 	c.BatchWait = cmp.Or(c.BatchWait, 10*time.Millisecond)
 	c.Attempts = cmp.Or(c.Attempts, 8)
-	c.EarlyWait = cmp.Or(c.EarlyWait, 5*time.Second)
 	c.StatementTimeout = max(0, cmp.Or(c.StatementTimeout, defaultStatementTimeout))
 	c.Logger = slog.New(protectedLog{cmp.Or(c.Logger, slog.Default()).Handler()})
 	return c

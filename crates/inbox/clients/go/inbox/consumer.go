@@ -11,9 +11,9 @@ import (
 // Consume handles each message of a queue once, and each aggregate in order. It returns nil when ctx ends, and
 // an error only for an invalid configuration.
 //
-// A message is acknowledged only after it was committed, stored or parked, and is never requeued. After a
-// subscription has ended, Consume subscribes again only when it can work. An outage of the database or the parking
-// queue therefore costs at most one delivery, however long it lasts.
+// A message is acknowledged only after it was committed or deferred, and is never requeued. After a
+// subscription has ended, Consume subscribes again only when it can work. An outage of the database
+// therefore costs at most one delivery, however long it lasts.
 func (i Inbox) Consume(ctx context.Context, handler Handler, config Config) error {
 	return i.ConsumeWith(ctx, handler.ofDeliveries(), Options{Config: config})
 }
@@ -42,14 +42,15 @@ func consume[T any](ctx context.Context, inbox Inbox, database transactor[T], ha
 	if err != nil {
 		return err
 	}
+	r.deferrals.attended.Store(true)
 	c := &consumer[T]{runner: r, handler: handler, brokers: brokers, sources: newSources(config)}
 	r.reporter.reportConnected()
 	r.reporter.logReconnections()
 	r.reporter.problems.set(c, ReasonStarting, "")
 	defer r.watchdog.close()
-	tasks := []<-chan struct{}{background(func() { c.keepSubscribed(ctx) })}
-	if r.retries != nil {
-		tasks = append(tasks, background(func() { r.retries.poll(ctx, handler) }))
+	tasks := []<-chan struct{}{
+		background(func() { c.keepSubscribed(ctx) }),
+		background(func() { r.retries.poll(ctx, handler) }),
 	}
 	<-ctx.Done()
 	r.reporter.problems.set(r, ReasonStopped, "")
@@ -85,10 +86,6 @@ func (c *consumer[T]) prepare(ctx context.Context) error {
 	}
 	c.warnOfStranded(ctx)
 	return nil
-}
-
-func (c *consumer[T]) publishParked(ctx context.Context, j *job) error {
-	return c.brokers.park(ctx, c.config.Queue, parkedCopy(j, c.inbox.Consumer, c.config.Queue))
 }
 
 func toDelivery(d amqp.Delivery) Delivery {

@@ -80,7 +80,7 @@ func plainDatabase(pool *sql.DB) inbox.Database[*sql.Tx] {
 	}
 }
 
-// newSubject allows one attempt, so that process fails if an outage is counted as one.
+// newSubject allows one attempt at a message without an aggregate, so that process fails if an outage is counted as one.
 func newSubject(t *testing.T, driver string) *subject {
 	s := &subject{proxy: startProxy(t)}
 	options, in := inbox.Options{Config: quiet, Health: &s.health}, inbox.New(t.Name())
@@ -94,8 +94,7 @@ func newSubject(t *testing.T, driver string) *subject {
 	limited, cancel := context.WithTimeout(ctx, 100*time.Second)
 	t.Cleanup(cancel)
 	s.process = func(handler func(execute) error) {
-		m := numbered("a", 1)
-		m.ID = fmt.Sprint(len(s.given))
+		m := inbox.Delivery{Message: inbox.Message{ID: fmt.Sprint(len(s.given))}}
 		var err error
 		if driver == "pgx" {
 			_, err = own.Process(limited, m, func(given context.Context, _ inbox.Delivery, tx pgx.Tx) error {

@@ -18,15 +18,15 @@ import (
 )
 
 type decision struct {
-	Name, Sqlstate  string
-	Modes           []string
-	History         []kind
-	Result          kind
-	Times, Attempts int
-	ElapsedMs       int64 `json:"elapsed_ms"`
-	Retry           int64
-	Rust            bool
-	Expect          observation
+	Name, Sqlstate string
+	Modes          []string
+	History        []kind
+	Result         kind
+	Times          int
+	InPlace        bool `json:"in_place"`
+	Retry          int64
+	Rust           bool
+	Expect         observation
 }
 
 type observation struct {
@@ -68,33 +68,33 @@ func observe(t *testing.T, c decision, mode string) (seen observation) {
 		seen.Outcome += outcome
 		panic("a panic of the callback must change nothing")
 	}
-	if mode != "parking" {
-		options.RetryFor = time.Hour
-	}
 	r, err := newRunner[any](New("c"), nil, options)
 	if err != nil {
 		t.Fatal(err)
 	}
 	r.reporter.reportConnected()
 	r.reporter.problems.publish(Status{Ready: true})
-	j, start := &job{history: history{isRetry: mode == "retry"}}, time.Unix(1, 0)
+	j := &job{history: history{isRetry: mode == "retry"}}
+	if !c.InPlace {
+		j.message.Headers = map[string]any{"aggregate_type": "order", "aggregate_id": "42"}
+	}
 	if j.history.isRetry {
 		j.history.losses = max(c.Retry, 1)
 	}
-	decide := func(k kind, now time.Time) {
-		r.decide(j, result{kind: k, err: &pgconn.PgError{Code: c.Sqlstate}, attempts: c.Attempts}, now)
+	decide := func(k kind) {
+		r.decide(j, result{kind: k, err: &pgconn.PgError{Code: c.Sqlstate}})
 	}
 	for _, k := range slices.Repeat(c.History, max(c.Times, 1)) {
-		decide(k, start)
+		decide(k)
 	}
 
 	seen = observation{}
-	decide(c.Result, start.Add(time.Duration(c.ElapsedMs)*time.Millisecond))
+	decide(c.Result)
 	status := r.config.Health.Status()
 	if (status.Reason == ReasonDatabase) != (connected == 0) {
 		t.Errorf("the gauge is %d with the status %+v", connected, status)
 	}
-	names := map[action]string{actionWait: "wait", actionStore: "store", actionPark: "park", actionAcknowledge: "acknowledge"}
+	names := map[action]string{actionWait: "wait", actionStore: "store", actionReject: "reject", actionAcknowledge: "acknowledge"}
 	seen.Step, seen.Reason, seen.PauseMs = names[j.step.action], j.step.reason, j.step.pause.Milliseconds()
 	seen.Alone, seen.Status = j.alone(), status.Reason
 	slices.Sort(seen.Metrics)
@@ -156,12 +156,11 @@ type testGauge struct {
 func (g testGauge) Record(_ context.Context, value int64, _ ...metric.RecordOption) { *g.value = value }
 
 func TestTheOutageOfAnotherMessageExplainsALostConnection(t *testing.T) {
-	for _, p := range []policy{&parking{}, &deferring{}} {
-		var h history
-		last := p.next(step{}, &h, result{kind: kindLost}, time.Time{})
-		p.next(step{}, &history{}, result{kind: kindOutage}, time.Time{})
-		if next := p.next(last, &h, result{kind: kindLost}, time.Time{}); next.action != actionWait {
-			t.Errorf("%T blames the handler", p)
-		}
+	var p policy
+	var h history
+	last := p.next(step{}, &h, result{kind: kindLost})
+	p.next(step{}, &history{}, result{kind: kindOutage})
+	if next := p.next(last, &h, result{kind: kindLost}); next.action != actionWait {
+		t.Error("the policy blames the handler")
 	}
 }

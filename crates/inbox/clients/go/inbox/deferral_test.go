@@ -130,14 +130,50 @@ func TestAShutdownDuringARetryCostsNoAttempt(t *testing.T) {
 
 func TestARejectedFirstNumberIsNotOvertaken(t *testing.T) {
 	options := inbox.Options{Config: quiet}
-	options.Attempts, options.EarlyWait = 1, time.Nanosecond
+	options.Attempts = 1
+	refuse := func(context.Context, inbox.Delivery, pgx.Tx) error { return inbox.ErrPoison }
 	processor := must(inbox.Inbox{Consumer: "baseline", CheckSequence: true}.NewProcessorWith(options))
 	defer processor.Close()
 	nameless := numbered("b", 1)
 	nameless.ID = ""
 	for aggregate, first := range map[string]inbox.Delivery{"a": numbered("a", 1), "b": nameless} {
-		equal(t, errorOf(processor.Process(ctx, first, fail)) != nil, true)
+		equal(t, errorOf(processor.Process(ctx, first, refuse)) != nil, true)
 		equal(t, errors.Is(errorOf(processor.Process(ctx, numbered(aggregate, 2), succeed)), inbox.ErrEarly), true)
 		equal(t, must(processor.Process(ctx, numbered(aggregate, 1), succeed)), inbox.Process)
+	}
+}
+
+func TestAProcessorKeepsAFailedMessageUntilRunDueIsCalled(t *testing.T) {
+	processor, runs := must(inbox.New(t.Name()).NewProcessorWith(inbox.Options{Config: quiet})), 0
+	defer processor.Close()
+	verdict := must(processor.Process(ctx, numbered("a", 1), func(context.Context, inbox.Delivery, pgx.Tx) error {
+		if runs++; runs == 3 {
+			equal(t, storedErrors(t), "")
+			must(processor.RunDue(ctx, nil))
+		}
+		return errors.New("declined")
+	}))
+	equal(t, verdict, inbox.Deferred)
+	equal(t, runs, 3)
+}
+
+func TestAMessageWithoutAnAggregateIsTriedInPlace(t *testing.T) {
+	options, runs := retrying, 0
+	options.Attempts = 3
+	verdict := must(processorIn(t, inbox.SQL(openSQL(t)), options).Process(ctx, inbox.Delivery{Message: message},
+		func(context.Context, inbox.Delivery, *sql.Tx) error {
+			runs++
+			return errors.New("declined")
+		}))
+	equal(t, verdict, inbox.Deferred)
+	equal(t, runs, 3)
+}
+
+func TestAMessageWithFewDeliveriesLeftIsStored(t *testing.T) {
+	processor := ownProcessor(t)
+	for count, expected := range map[int64]inbox.Verdict{9: inbox.Process, 10: inbox.Deferred} {
+		m := numbered(fmt.Sprint(count), 1)
+		m.Redelivered, m.Headers["x-delivery-count"] = true, count
+		equal(t, must(processor.Process(ctx, m, succeed)), expected)
 	}
 }

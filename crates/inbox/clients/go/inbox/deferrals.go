@@ -4,17 +4,18 @@ import (
 	"context"
 	"encoding/json"
 	"errors"
+	"sync/atomic"
 	"time"
 )
 
 var errDefer = errors.New("earlier messages of this aggregate are deferred")
 
-// deferrals is the store with RetryFor: the deferred messages of one consumer and queue. The rules are in
-// inbox_deferred.sql.
+// deferrals are the deferred messages of one consumer and queue. The rules are in inbox_deferred.sql.
 type deferrals struct {
 	*calls
 	queue    string
 	bookmark *string
+	attended atomic.Bool // Something will retry a stored message.
 }
 
 // taken is a result of postrider.inbox_take.
@@ -34,14 +35,16 @@ type taken struct {
 	defect error // Why the stored message cannot be read, if that is so.
 }
 
-func (*deferrals) inOrder() bool { return true }
-
-func (d *deferrals) start(ctx context.Context, c claim, alone bool) (string, error) {
-	return d.fetchImpatiently(ctx, selectStart+"postrider.inbox_start_in_order($1, $2, $3, $4, $5)",
-		d.inbox.Consumer, c.ID, c.Aggregate, alone, c.source)
-}
-
+// save performs actionStore, which also removes the note of the attempt.
 func (d *deferrals) save(ctx context.Context, j *job) (result, error) {
+	if !d.attended.Load() {
+		if j.step.reason == "failed" || j.step.reason == "poison" {
+			if err := d.setBaseline(ctx, j); err != nil {
+				return result{}, err
+			}
+		}
+		return result{kind: kindUnattended}, d.cancelNote(ctx, j)
+	}
 	write := d.deferDelivery
 	if j.taken != nil {
 		write = d.settle

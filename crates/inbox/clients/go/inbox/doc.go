@@ -1,6 +1,6 @@
 // Package inbox handles each message once, by recording it in the transaction that does its work.
 //
-// [Inbox.Consume] is a complete consumer. [Inbox.ConsumeWith] adds deferred retries, workers, batches and all AMQP
+// [Inbox.Consume] is a complete consumer. [Inbox.ConsumeWith] adds workers, batches and all AMQP
 // properties, and [ConsumeIn] does so for database/sql or an ORM.
 //
 // Inside a framework's handler, use a [Processor], or [Inbox.Claim]

@@ -16,9 +16,7 @@ import (
 
 // call runs the handler in its span, and turns a panic into an error.
 func (a *attempt[T]) call(ctx context.Context, handler HandlerOf[T], m Delivery, argument T) error {
-	if a.store.inOrder() {
-		m = m.clone() // The handler may change its message, which must be stored as it arrived.
-	}
+	m = m.clone() // The handler may change its message, which must be stored as it arrived.
 	ids := cause.IDs{Causation: m.ID}
 	// An id that cannot be stored or sent would make the handler's events fail.
 	if isText(m.CorrelationID) && len(m.CorrelationID) <= 255 {

@@ -14,7 +14,6 @@ const spread = 2 * time.Second
 type handover struct {
 	deadline      time.Duration
 	partitions    bool
-	defers        bool
 	joinedAt      time.Time // When this loop or another last subscribed.
 	redeliveredAt time.Time
 	countAt       time.Time
@@ -47,8 +46,7 @@ func (h *handover) mustResign(unable time.Duration, holds bool, consumers *int) 
 		}
 	}
 	h.others = others
-	alone := others != nil && *others == 0
-	p := peers{time.Since(h.joinedAt), time.Since(h.redeliveredAt), h.partitions, h.defers, alone}
+	p := peers{time.Since(h.joinedAt), time.Since(h.redeliveredAt), h.partitions}
 	resigns := mustResign(unable, h.deadline, holds, p)
 	if resigns {
 		h.joinedAt = time.Now() // The loop may return at once, if the queue has no other consumer.

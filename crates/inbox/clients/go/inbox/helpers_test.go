@@ -34,7 +34,7 @@ var (
 		DatabaseURL, AMQPURL, Queue string
 		Prefetch                    uint16
 		Attempts                    int
-		EarlyWait, StatementTimeout time.Duration
+		StatementTimeout            time.Duration
 		Logger                      *slog.Logger
 	}{})
 	_ = outbox.Event(struct {

@@ -57,7 +57,7 @@ type Inbox struct {
 // Verdict is the inbox's decision about a message.
 type Verdict string
 
-// Stale needs CheckSequence, and Deferred needs RetryFor. Only [Inbox.Begin] returns InProgress and Reconcile.
+// Stale needs CheckSequence. Only [Inbox.Begin] returns InProgress and Reconcile.
 const (
 	Process    Verdict = "process"
 	Duplicate  Verdict = "duplicate"
@@ -97,7 +97,7 @@ func (i Inbox) ClaimSQL(ctx context.Context, tx SQLTx, m Message) (bool, error) 
 type row interface{ Scan(...any) error }
 
 func (i Inbox) claimWith(m Message, query func(statement) row) (bool, error) {
-	c, err := i.newClaim(m, false)
+	c, err := i.newClaim(m, nil)
 	if err != nil {
 		return false, err
 	}

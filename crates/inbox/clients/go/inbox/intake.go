@@ -7,12 +7,8 @@ import (
 	"time"
 )
 
-const (
-	// The time between two probes of the database in a loop that has nothing else to do.
-	probeInterval = 5 * time.Second
-	// The time after which RabbitMQ no longer counts the consumers that have just left.
-	departure = time.Second
-)
+// The time after which RabbitMQ no longer counts the consumers that have just left.
+const departure = time.Second
 
 // intake is the event loop of a consumer. It hands deliveries to the workers, and stays subscribed for as long as it can
 // work. The workers and their calls outlast a subscription.
@@ -24,20 +20,19 @@ type intake[T any] struct {
 	finished  chan []*job
 	dropped   []*job // The returned jobs whose notes are still to be cancelled.
 
-	// Subscribing and probing are chores. Each runs in a goroutine, and sends the function that applies its result.
-	chores                   chan func()
-	isSubscribing, isProbing bool
-	subscribeAt, probeAt     time.Time
-	outages                  int
-	probe                    *job // Owns the problem that a probe has found, so that any claim clears it.
+	// Subscribing runs in a goroutine, which sends the function that applies its result.
+	chores        chan func()
+	isSubscribing bool
+	subscribeAt   time.Time
+	outages       int
 }
 
 // keepSubscribed returns when ctx has ended and no worker is busy.
 func (c *consumer[T]) keepSubscribed(ctx context.Context) {
 	in := &intake[T]{
 		consumer: c, scheduler: scheduler{config: c.config},
-		handover: handover{deadline: c.deadline(), partitions: c.config.Partitions > 0, defers: c.retries != nil},
-		finished: make(chan []*job, c.config.Workers), chores: make(chan func()), probe: &job{},
+		handover: handover{deadline: c.deadline(), partitions: c.config.Partitions > 0},
+		finished: make(chan []*job, c.config.Workers), chores: make(chan func()),
 	}
 	// The workers outlast their jobs, because growing a new stack for each message is expensive.
 	work := make(chan []*job, c.config.Workers)
@@ -45,7 +40,7 @@ func (c *consumer[T]) keepSubscribed(ctx context.Context) {
 	for range c.config.Workers {
 		go func() {
 			for jobs := range work {
-				c.advance(ctx, jobs, c.handler, c.publishParked)
+				c.advance(ctx, jobs, c.handler)
 				in.finished <- jobs
 			}
 		}()
@@ -60,7 +55,7 @@ func (in *intake[T]) run(ctx context.Context, work chan<- []*job) {
 	timer, ticker := time.NewTimer(time.Hour), time.NewTicker(tick)
 	defer timer.Stop()
 	defer ticker.Stop()
-	in.startChore(ctx)
+	in.subscribeIfAble(ctx)
 	for in.acceptArrived(); ctx.Err() == nil; in.acceptArrived() {
 		jobs, wait := in.scheduler.take()
 		var arrivals <-chan *job
@@ -86,7 +81,7 @@ func (in *intake[T]) run(ctx context.Context, work chan<- []*job) {
 			apply()
 		case <-ticker.C:
 			in.resignIfUnable(ctx)
-			in.startChore(ctx)
+			in.subscribeIfAble(ctx)
 		}
 	}
 }
@@ -94,7 +89,7 @@ func (in *intake[T]) run(ctx context.Context, work chan<- []*job) {
 // drain waits for the workers and the chores after a shutdown.
 func (in *intake[T]) drain() {
 	stuck := in.watchdog.whenStuck()
-	for in.scheduler.running > 0 || in.isSubscribing || in.isProbing {
+	for in.scheduler.running > 0 || in.isSubscribing {
 		if in.current != nil {
 			in.current.acknowledge()
 		}
@@ -113,29 +108,23 @@ func (in *intake[T]) drain() {
 	}
 }
 
-func (in *intake[T]) startChore(ctx context.Context) {
-	switch now := time.Now(); {
-	case in.isSubscribing:
-	case in.current == nil && now.After(in.subscribeAt) && in.scheduler.canSubscribe():
-		in.isSubscribing = true
-		dropped := in.dropped
-		in.dropped = nil
-		go func() {
-			in.abandon(ctx, dropped...)
-			in.chores <- in.checkAndSubscribe(ctx)
-		}()
-	// With RetryFor, the search for retries reveals an outage.
-	case in.current != nil && in.retries == nil && !in.isProbing && now.After(in.probeAt) && len(in.scheduler.jobs) == 0:
-		in.isProbing = true
-		go func() { in.chores <- in.probeDatabase(ctx) }()
+func (in *intake[T]) subscribeIfAble(ctx context.Context) {
+	if in.isSubscribing || in.current != nil || time.Now().Before(in.subscribeAt) || !in.scheduler.canSubscribe() {
+		return
 	}
+	in.isSubscribing = true
+	dropped := in.dropped
+	in.dropped = nil
+	go func() {
+		in.abandon(ctx, dropped...)
+		in.chores <- in.checkAndSubscribe(ctx)
+	}()
 }
 
 func (in *intake[T]) checkAndSubscribe(ctx context.Context) func() {
 	if err := in.prepare(ctx); err != nil {
 		return func() { in.afterSubscribing(ctx, nil, ReasonDatabase, err) }
 	}
-	in.reporter.problems.clear(in.probe)
 	s, err := in.subscribe(ctx, false)
 	return func() {
 		in.handover.joinedAt = time.Now()
@@ -144,25 +133,11 @@ func (in *intake[T]) checkAndSubscribe(ctx context.Context) func() {
 }
 
 func (in *intake[T]) afterSubscribing(ctx context.Context, s *subscription, reason string, err error) {
-	in.isSubscribing, in.current, in.probeAt = false, s, time.Now().Add(probeInterval)
+	in.isSubscribing, in.current = false, s
 	if err == nil {
 		in.reporter.problems.clear(in.consumer)
 	} else if ctx.Err() == nil && err != errResigned {
 		in.retryAfter(reason, err)
-	}
-}
-
-// probeDatabase lets an idle loop notice an outage before it is given messages.
-func (in *intake[T]) probeDatabase(ctx context.Context) func() {
-	err := in.probeInbox(ctx)
-	return func() {
-		in.isProbing, in.probeAt = false, time.Now().Add(probeInterval)
-		if err == nil {
-			in.reporter.problems.clear(in.probe)
-		} else if ctx.Err() == nil && !errors.Is(err, errCrowded) {
-			in.config.Logger.Warn("cannot use the database", "error", err)
-			in.reporter.problems.set(in.probe, ReasonDatabase, describe(err))
-		}
 	}
 }
 
@@ -172,7 +147,7 @@ func (in *intake[T]) resignIfUnable(ctx context.Context) {
 	if in.current == nil || !in.handover.isTimeToCount(unable, in.scheduler.holds()) {
 		return
 	}
-	consumers := in.current.countConsumers(in.sources[0].queue)
+	consumers := in.current.link.countConsumers(in.sources[0].queue)
 	in.acceptArrived() // The messages of a consumer that has just left may have arrived.
 	if in.current == nil || !in.handover.mustResign(unable, in.scheduler.holds(), consumers) {
 		return
@@ -180,7 +155,8 @@ func (in *intake[T]) resignIfUnable(ctx context.Context) {
 	in.config.Logger.Warn("giving up the subscription to "+in.config.Queue, "error", detail)
 	in.retryAfter(ReasonStarting, fmt.Errorf("%w: %s", errResigned, detail))
 	in.unsubscribe()
-	if !mayReturn(in.handover.defers, in.handover.partitions) {
+	// A loop that returns without being able to work would block a standby. Only partitions move on.
+	if !in.handover.partitions {
 		return
 	}
 	// Only leaving shows whether the queue has another consumer.
@@ -239,7 +215,6 @@ func (in *intake[T]) accept(j *job) {
 func (in *intake[T]) settle(jobs []*job) {
 	returned := jobs[0].returned
 	settled := in.scheduler.giveBack(jobs)
-	in.probeAt = time.Now().Add(probeInterval)
 	if returned {
 		in.forget(in.scheduler.dropReturned())
 		return
@@ -247,8 +222,8 @@ func (in *intake[T]) settle(jobs []*job) {
 	for _, j := range settled {
 		in.current.acks.settle(j.delivery.DeliveryTag, j.delivery.ConsumerTag, time.Now())
 		in.outages = 0
-		if j.result.kind == kindParked || j.result.kind == kindStopped {
-			in.current.acknowledge() // After a crash, the message could be parked or stored a second time.
+		if j.result.kind == kindStopped {
+			in.current.acknowledge() // After a crash, a message without an id would be stored a second time.
 		}
 	}
 }

@@ -35,7 +35,7 @@ type job struct {
 }
 
 func (j *job) done() bool {
-	return j.step.action == actionAcknowledge
+	return j.step.action == actionAcknowledge || j.step.action == actionReject
 }
 
 // alone reports whether the next step is an attempt beside which no other handler may run.
@@ -46,10 +46,15 @@ func (j *job) alone() bool {
 // verdict is what a processor returns for a job that is done.
 func (j *job) verdict() (Verdict, error) {
 	switch j.result.kind {
-	case kindRejected:
-		return "", j.step.cause.asRejection(j.step.outcome)
+	case kindUnattended:
+		return "", j.rejection(j.step.cause, j.step.outcome)
 	case kindRetrying, kindBlocked, kindStopped:
 		return Deferred, nil
 	}
 	return Verdict(j.step.outcome), nil
+}
+
+// rejection returns the error for a job that is not handled because of this result.
+func (j *job) rejection(cause result, reason string) *RejectedError {
+	return &RejectedError{reason, j.history.failures, time.Now(), cause.err}
 }

@@ -107,8 +107,6 @@ type peers struct {
 	joinedAgo      time.Duration // The time since a consumer last subscribed, or since this loop last gave up its subscription.
 	redeliveredAgo time.Duration // The time since the loop received a redelivered message.
 	partitions     bool          // The queue has partitions, which have no delivery limit.
-	defers         bool          // The loops have RetryFor.
-	alone          bool          // RabbitMQ shows no consumer besides this loop.
 }
 
 // isOverdue reports whether a loop has been unable to work for so long that it asks for its peers.
@@ -125,23 +123,13 @@ func isOverdue(unable, deadline time.Duration, holds bool) bool {
 // mustResign reports whether a loop that has been unable to work for so long gives up its subscription.
 func mustResign(unable, deadline time.Duration, holds bool, p peers) bool {
 	// A message that arrives this late was probably given up in the same outage, by this loop or another.
-	// With RetryFor, that does not apply to a standby that was about to leave.
-	late := deadline
-	if p.defers {
-		late += headStart / 2
-	}
+	// That does not apply to a standby that was about to leave.
+	late := deadline + headStart/2
 	wasPassedOn := unable-p.redeliveredAgo >= late && p.redeliveredAgo <= p.joinedAgo
 	mustStay := wasPassedOn && !p.partitions
 	if !holds {
 		// An idle loop that has subscribed during the outage is there because nobody else was.
-		mustStay = p.joinedAgo < unable || (p.alone && !p.defers)
+		mustStay = p.joinedAgo < unable
 	}
 	return isOverdue(min(unable, p.joinedAgo), deadline, holds) && !mustStay
-}
-
-// mayReturn reports whether a loop that has left, and still cannot work, returns to a queue that has no consumer.
-//
-// It would then keep its messages, and so block a standby that recovers first. Only partitions move on.
-func mayReturn(defers, partitions bool) bool {
-	return !defers || partitions
 }

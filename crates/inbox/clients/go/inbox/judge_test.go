@@ -26,13 +26,8 @@ type watchdogTable struct {
 		UnableS         int `json:"unable_s"`
 		Holds, Expect   bool
 		Partitions      bool
-		Defers, Alone   bool
 		JoinedAgoS      int `json:"joined_ago_s"`
 		RedeliveredAgoS int `json:"redelivered_ago_s"`
-	}
-	Return []struct {
-		Name                       string
-		Defers, Partitions, Expect bool
 	}
 	Observe, Terminate []string
 }
@@ -40,7 +35,7 @@ type watchdogTable struct {
 // sharedWatchdog reads the table that all libraries share.
 func sharedWatchdog(t *testing.T) (table watchdogTable) {
 	text, err := os.ReadFile("../../../tests/watchdog.json")
-	if err = cmp.Or(err, json.Unmarshal(text, &table)); err != nil || len(table.Judge) == 0 || len(table.Resign) == 0 || len(table.Return) == 0 {
+	if err = cmp.Or(err, json.Unmarshal(text, &table)); err != nil || len(table.Judge) == 0 || len(table.Resign) == 0 {
 		t.Fatal("cannot read the cases:", err)
 	}
 	return table
@@ -64,16 +59,8 @@ func TestMustResign(t *testing.T) {
 	for _, c := range sharedWatchdog(t).Resign {
 		const never = 1_000_000
 		seconds := func(count int) time.Duration { return time.Duration(cmp.Or(count, never)) * time.Second }
-		p := peers{seconds(c.JoinedAgoS), seconds(c.RedeliveredAgoS), c.Partitions, c.Defers, c.Alone}
+		p := peers{seconds(c.JoinedAgoS), seconds(c.RedeliveredAgoS), c.Partitions}
 		if got := mustResign(seconds(c.UnableS), 35*time.Second, c.Holds, p); got != c.Expect {
-			t.Errorf("%s: got %v", c.Name, got)
-		}
-	}
-}
-
-func TestMayReturn(t *testing.T) {
-	for _, c := range sharedWatchdog(t).Return {
-		if got := mayReturn(c.Defers, c.Partitions); got != c.Expect {
 			t.Errorf("%s: got %v", c.Name, got)
 		}
 	}

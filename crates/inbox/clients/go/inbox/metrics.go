@@ -12,7 +12,7 @@ import (
 
 // metrics are the instruments of one consumer. A Prometheus exporter adds the suffixes _total and _seconds.
 type metrics struct {
-	handled, duplicates, mismatches, early, stale, retries, parked, uniqueViolations, deferred, stopped counter
+	handled, duplicates, mismatches, early, stale, retries, uniqueViolations, deferred, stopped counter
 
 	meter      metric.Meter
 	labels     metric.MeasurementOption
@@ -40,7 +40,6 @@ func newMetrics(consumer, queue string) *metrics {
 		early:            newCounter("early", "Claims that came before a predecessor."),
 		stale:            newCounter("stale", "Deliveries whose sequence number was already passed."),
 		retries:          newCounter("retries", "Failures that are followed by another attempt."),
-		parked:           newCounter("parked", "Messages parked."),
 		uniqueViolations: newCounter("unique_violations", "Handler failures on a unique constraint."),
 		deferred:         newCounter("deferred", "Messages stored in the database."),
 		stopped:          newCounter("stopped", "Deferred messages that stopped to wait for an operator."),
@@ -64,7 +63,7 @@ func (m *metrics) connected() func(Status) {
 	gauge = orNoop[metric.Int64Gauge](gauge, err, noop.Int64Gauge{})
 	return func(status Status) {
 		var value int64
-		if status.Ready || status.Reason == ReasonParking || status.Reason == ReasonFull {
+		if status.Ready || status.Reason == ReasonFull {
 			value = 1
 		}
 		gauge.Record(context.Background(), value, m.labels)

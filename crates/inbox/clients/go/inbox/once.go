@@ -20,19 +20,20 @@ func (p *ProcessorOf[T]) ProcessOnce(ctx context.Context, m Delivery, handler Ha
 		return returned
 	})
 	attempted := j.result
-	// A failure is counted. The message is never deferred, because the caller keeps it.
-	if j.step.action != actionWait && r.retries == nil {
-		r.advance(ctx, []*job{j}, nil, nil)
+	isRefused, reason := j.step.action == actionStore, cmp.Or(j.step.reason, "defer")
+	// The message is never deferred, because the caller keeps it.
+	if isRefused && !r.deferrals.attended.Load() {
+		r.advance(ctx, []*job{j}, nil)
 	}
 	switch code := sqlstate(attempted.err); {
-	case returned != nil && j.result.kind != kindHandled:
+	case returned != nil:
 		return "", returned
 	case j.done():
 		return j.verdict()
 	case attempted.kind == kindOutage && (code == "3F000" || code == "42883"):
 		return "", fmt.Errorf("this database has no inbox, so install it first: %w", attempted.err)
-	case j.step.action != actionWait:
-		return "", attempted.asRejection(cmp.Or(j.step.reason, "defer"))
+	case isRefused:
+		return "", j.rejection(attempted, reason)
 	}
 	return "", cmp.Or(attempted.err, ctx.Err())
 }

@@ -1,24 +1,24 @@
 package inbox
 
 import (
-	"cmp"
 	"sync/atomic"
 	"time"
 )
 
-// policy decides what happens to a message after each result. It performs no I/O and reads no clock.
+// policy decides what happens to a message after each result. It performs no I/O and reads no clock, and is safe
+// for concurrent use. A message that fails is stored, and inbox_deferred.sql decides when it is retried or stops.
 //
 // The libraries of all languages are tested against the same cases, in crates/inbox/tests/decisions.json.
-type policy interface {
-	// next returns the step that follows the result of the last one, and updates the history.
-	next(last step, h *history, r result, now time.Time) step
+type policy struct {
+	attempts int          // How often a message is tried in place.
+	outages  atomic.Int64 // The results "outage" of all messages.
 }
 
 // step is what the runner does next with a message.
 type step struct {
 	action  action
-	cause   result        // The result that has led to storing or parking.
-	reason  string        // The reason that is stored or parked with the message.
+	cause   result        // The result that has led to this step.
+	reason  string        // The reason that is stored with the message, or for which a processor rejects it.
 	pause   time.Duration // The time before the action, without jitter.
 	problem string        // Why the loop is not ready meanwhile.
 	outcome string        // What the application is told now.
@@ -29,11 +29,11 @@ type action int
 const (
 	actionWait action = iota // It is followed by an attempt.
 	actionStore
-	actionPark
+	actionReject // A processor leaves the message to its caller.
 	actionAcknowledge
 )
 
-// history is what the policy remembers about a message. Failures are counted in the database instead.
+// history is what the policy remembers about a message.
 type history struct {
 	isRetry   bool  // The message comes from the deferred messages, and not from the broker.
 	alone     bool  // No other handler may run beside it.
@@ -41,11 +41,12 @@ type history struct {
 	lostAfter int64 // How many outages the loop had seen by then.
 	// The attempts that have lost their connection. A retry starts with its own number, because the reasons of the
 	// earlier failures are unknown.
-	losses     int64
-	conflicts  int
-	holds      int
-	outages    int
-	earlySince time.Time
+	losses    int64
+	conflicts int
+	holds     int
+	outages   int
+	failures  int  // In this process. Those of a deferred message are counted in the database.
+	inPlace   bool // It has no aggregate and there is one worker, so only keeping it stops others from overtaking it.
 }
 
 const (
@@ -57,12 +58,9 @@ const (
 	freeLosses = 2
 )
 
-// anyMode has the rules that apply with and without RetryFor. It is safe for concurrent use.
-type anyMode struct {
-	outages atomic.Int64 // The results "outage" of all messages.
-}
-
-func (p *anyMode) next(last step, h *history, r result) step {
+// next returns the step that follows the result of the last one, and updates the history.
+func (p *policy) next(last step, h *history, r result) step {
+	h.forgetOutages(r)
 	switch r.kind {
 	case kindProcess, kindDuplicate, kindStale:
 		if h.isRetry { // The end of every retry is stored, because it would otherwise count as a crash.
@@ -74,7 +72,7 @@ func (p *anyMode) next(last step, h *history, r result) step {
 		return step{action: actionWait}
 	case kindConflict:
 		if h.conflicts >= freeConflicts {
-			return step{action: actionStore, cause: r, reason: "failed"}
+			return p.afterFailure(h, r)
 		}
 		h.conflicts++
 		h.alone = h.alone || h.conflicts >= conflictsBeforeAlone
@@ -83,84 +81,71 @@ func (p *anyMode) next(last step, h *history, r result) step {
 		outages := p.outages.Load()
 		h.losses++
 		if (h.lost && h.lostAfter == outages) || h.losses > freeLosses {
-			return step{action: actionStore, cause: r, reason: "failed"}
+			return p.afterFailure(h, r)
 		}
 		// This is probably an outage. The handler is blamed if it recurs while the database works.
 		h.lost, h.lostAfter = true, outages
 		return step{action: actionWait, pause: 100 * time.Millisecond}
-	case kindFailed, kindPoison:
-		return step{action: actionStore, cause: r, reason: string(r.kind)}
+	case kindFailed:
+		return p.afterFailure(h, r)
+	case kindPoison:
+		h.failures++
+		return step{action: actionStore, cause: r, reason: "poison"}
+	case kindUnattended:
+		return p.withoutStoring(last, h)
 	case kindLocked, kindCrowded:
 		if last.problem == ReasonFull {
 			return last.repeat(time.Second, ReasonFull)
 		}
 		return last.repeat(time.Second, "")
 	case kindOutage:
+		if last.cause.kind == kindLost && h.losses <= freeLosses { // The outage explains the failure, so that is forgotten.
+			last = step{action: actionWait}
+		}
 		p.outages.Add(1)
 		h.outages++
 		return last.repeat(doubling(h.outages, 5*time.Second), ReasonDatabase)
 	}
-	panic("the policy has no rule for the result " + r.kind)
+	return setAside(last, h, r)
 }
 
-// parking is the policy without RetryFor. A message is retried in memory, and then moved to the parking queue.
-type parking struct {
-	anyMode
-	attempts  int
-	earlyWait time.Duration
-}
-
-func (p *parking) next(last step, h *history, r result, now time.Time) step {
-	h.forgetOutages(r)
-	switch r.kind {
-	case kindCounted, kindHandled:
-		cause := last.cause
-		cause.attempts, cause.firstFailedAt = r.attempts, r.firstFailedAt
-		switch {
-		case last.reason == "poison":
-			return step{action: actionPark, cause: cause, reason: "poison"}
-		case r.kind == kindHandled:
-			return step{action: actionAcknowledge, outcome: "duplicate"}
-		case r.attempts >= p.attempts:
-			return step{action: actionPark, cause: cause, reason: "exhausted"}
-		}
-		return step{action: actionWait, cause: cause, pause: doubling(r.attempts, 30*time.Second), outcome: "retry"}
-	case kindEarly:
-		h.earlySince = cmp.Or(h.earlySince, now)
-		if now.Sub(h.earlySince) < p.earlyWait {
-			return step{action: actionWait, pause: 100 * time.Millisecond}
-		}
-		r.firstFailedAt = h.earlySince
-		return step{action: actionPark, cause: r, reason: "early"}
-	case kindContended:
-		return step{action: actionWait, pause: 5 * time.Second}
-	case kindMismatch:
-		return step{action: actionPark, cause: r, reason: "mismatch"}
-	case kindInvalid:
-		return step{action: actionPark, cause: r, reason: "poison"}
-	case kindCrashed:
-		return step{action: actionPark, cause: r, reason: "exhausted"}
-	case kindUnparkable:
-		h.outages++
-		return last.repeat(doubling(h.outages, 5*time.Second), ReasonParking)
-	case kindParked, kindRejected:
-		return step{action: actionAcknowledge, cause: last.cause, outcome: last.reason}
-	case kindOutage:
-		if last.reason == "failed" && !h.mayCauseOutages(last) { // The outage may have caused the failure, so that is forgotten.
-			last = step{action: actionWait}
-		}
+func (p *policy) afterFailure(h *history, r result) step {
+	if h.failures++; h.inPlace && h.failures < p.attempts {
+		return retryInPlace(h, r)
 	}
-	return p.anyMode.next(last, h, r)
+	return step{action: actionStore, cause: r, reason: "failed"}
 }
 
-// deferring is the policy with RetryFor. A message is stored, and inbox_deferred.sql decides when it is retried or stops.
-type deferring struct{ anyMode }
+func retryInPlace(h *history, cause result) step {
+	return step{action: actionWait, cause: cause, pause: doubling(h.failures, 30*time.Second), outcome: "retry"}
+}
 
-func (p *deferring) next(last step, h *history, r result, _ time.Time) step {
-	h.forgetOutages(r)
+// withoutStoring keeps a processor's message for as long as a later one of its aggregate could overtake it.
+func (p *policy) withoutStoring(last step, h *history) step {
+	reject := func(reason string) step {
+		return step{action: actionReject, cause: last.cause, reason: reason, outcome: reason}
+	}
+	switch {
+	case last.reason == "poison", last.reason == "mismatch":
+		return reject(last.reason)
+	case last.reason == "crashed", last.reason == "failed" && h.inPlace:
+		return reject("exhausted")
+	case last.reason == "failed":
+		return retryInPlace(h, last.cause)
+	}
+	if h.holds++; last.cause.kind == kindEarly && h.holds >= p.attempts {
+		return reject("early")
+	}
+	return step{action: actionWait, cause: last.cause, pause: doubling(h.holds, 30*time.Second)}
+}
+
+// setAside decides about a message that cannot be handled now.
+func setAside(last step, h *history, r result) step {
 	switch r.kind {
 	case kindBehind:
 		return step{action: actionStore}
+	case kindWorn:
+		return step{action: actionStore, reason: "redelivered"}
 	case kindEarly, kindMismatch, kindCrashed:
 		return step{action: actionStore, cause: r, reason: string(r.kind)}
 	case kindContended: // Unlike "failed", this reason needs no lock that the other transaction may have.
@@ -186,25 +171,16 @@ func (p *deferring) next(last step, h *history, r result, _ time.Time) step {
 		return step{action: actionAcknowledge, cause: last.cause, outcome: "deferred"}
 	case kindStopped:
 		return step{action: actionAcknowledge, cause: last.cause, outcome: "stopped"}
-	case kindOutage:
-		if last.cause.kind == kindLost && !h.mayCauseOutages(last) { // The outage explains the failure, so that is forgotten.
-			last = step{action: actionWait}
-		}
 	}
-	return p.anyMode.next(last, h, r)
+	panic("the policy has no rule for the result " + r.kind)
 }
 
 // forgetOutages lets the next outage start with a short pause, if the result shows that the database works.
 func (h *history) forgetOutages(r result) {
 	switch r.kind {
-	case kindCounted, kindEarly, kindConflict, kindFull, kindHold:
+	case kindUnattended, kindEarly, kindConflict, kindFull, kindHold:
 		h.outages = 0
 	}
-}
-
-// mayCauseOutages reports whether the step stores a lost connection that no outage excuses.
-func (h *history) mayCauseOutages(last step) bool {
-	return last.cause.kind == kindLost && h.losses > freeLosses
 }
 
 func (s step) repeat(pause time.Duration, problem string) step {

@@ -2,7 +2,6 @@ package inbox
 
 import (
 	"context"
-	"errors"
 	"sync"
 	"time"
 
@@ -19,7 +18,7 @@ func (h Handler) ofDeliveries() HandlerOf[pgx.Tx] {
 	return func(ctx context.Context, m Delivery, tx pgx.Tx) error { return h(ctx, m.Message, tx) }
 }
 
-// RejectedError reports a message that was not handled. Park or dead-letter it instead of acknowledging it.
+// RejectedError reports a message that was not handled. Dead-letter it instead of acknowledging it.
 type RejectedError struct {
 	// Reason is "exhausted", "poison", "mismatch" or "early".
 	Reason        string
@@ -32,7 +31,7 @@ func (e *RejectedError) Error() string { return e.Reason + ": " + describe(e.Err
 func (e *RejectedError) Unwrap() error { return e.Err }
 
 // Processor runs handlers in inbox transactions, one at a time, on its own connection. It is safe for
-// concurrent use.
+// concurrent use. It never defers a message, so it keeps trying one that a later message could overtake.
 type Processor struct {
 	inner *ProcessorOf[pgx.Tx]
 }
@@ -94,16 +93,16 @@ func newProcessor[T any](inbox Inbox, database transactor[T], release func(), op
 	return &ProcessorOf[T]{runner: r, release: release}, nil
 }
 
-// Process is like [Processor.Process]. With RetryFor, it returns Deferred instead of waiting for a retry or
-// rejecting the message, and waits only during an outage, while the message's aggregate catches up, or while the
-// deferred messages are at their limit.
+// Process is like [Processor.Process]. Once RunDue has been called, or with RetryFor, it returns Deferred for a
+// message that fails, and never rejects one. It then waits only during an outage, during the attempts at a message
+// without an aggregate, while the message's aggregate catches up, or while the deferred messages are at their limit.
 func (p *ProcessorOf[T]) Process(ctx context.Context, m Delivery, handler HandlerOf[T]) (Verdict, error) {
 	p.mutex.Lock()
 	defer p.mutex.Unlock()
 	r, j := p.runner, &job{message: m.withOriginalRoute()}
 	r.reporter.problems.clear(p) // A closed processor connects again.
 	for ; ctx.Err() == nil; sleep(ctx, time.Until(j.due)) {
-		r.advance(ctx, []*job{j}, handler, nil)
+		r.advance(ctx, []*job{j}, handler)
 		if j.step.problem != ReasonDatabase {
 			r.warnOfStranded(ctx)
 		}
@@ -115,13 +114,12 @@ func (p *ProcessorOf[T]) Process(ctx context.Context, m Delivery, handler Handle
 	return "", ctx.Err()
 }
 
-// RunDue runs the retries that are due, one after another, and returns their number. It needs RetryFor. Call it
-// about once a second. It can run beside Process, and returns 0 at once while another call of RunDue is running.
+// RunDue runs the retries that are due, one after another, and returns their number. Call it
+// about once a second. A retry and a call of Process wait for each other.
+// RunDue returns 0 at once while another call of it is running.
 // The error is that of ctx or of the database, never that of the handler.
 func (p *ProcessorOf[T]) RunDue(ctx context.Context, handler HandlerOf[T]) (int, error) {
-	if p.runner.retries == nil {
-		return 0, errors.New("RunDue needs the setting RetryFor")
-	}
+	p.runner.deferrals.attended.Store(true)
 	if !p.retrying.TryLock() {
 		return 0, nil
 	}

@@ -2,7 +2,6 @@ package inbox
 
 import (
 	"context"
-	"fmt"
 	"log/slog"
 	"sync/atomic"
 	"time"
@@ -89,8 +88,6 @@ func (r *reporter) count(j *job) {
 		r.metrics.early()
 	case kindMismatch:
 		r.metrics.mismatches()
-	case kindParked, kindRejected:
-		r.metrics.parked()
 	case kindRetrying, kindBlocked, kindStopped:
 		if !j.history.isRetry {
 			r.metrics.deferred()
@@ -116,6 +113,10 @@ func (r *reporter) count(j *job) {
 
 // logResult logs a failure when it has been stored, together with what has become of the message.
 func (r *reporter) logResult(j *job) {
+	if j.step.outcome == "retry" && j.result.kind == j.step.cause.kind {
+		r.log(slog.LevelWarn, j, "failed, retrying", errorAttributes(j.result.err)...)
+		return
+	}
 	switch res, cause := j.result, j.step.cause; res.kind {
 	case kindProcess, kindDuplicate:
 		r.log(slog.LevelDebug, j, string(res.kind))
@@ -132,10 +133,12 @@ func (r *reporter) logResult(j *job) {
 		r.log(slog.LevelWarn, j, "waiting for a database connection", "error", res.err)
 	case kindLocked, kindContended:
 		r.log(slog.LevelWarn, j, "waiting for a lock", "error", res.err)
-	case kindUnparkable:
-		r.log(slog.LevelWarn, j, "cannot park the message, retrying", "error", res.err)
-	case kindCounted:
-		r.log(slog.LevelWarn, j, fmt.Sprintf("failure %d: %s", res.attempts, describe(cause.err)), errorAttributes(cause.err)...)
+	case kindWorn:
+		r.log(slog.LevelWarn, j, "delivered many times, so it is deferred before the broker drops it")
+	case kindUnattended:
+		if !j.done() {
+			r.log(slog.LevelWarn, j, "kept in this process, because RunDue has not been called", errorAttributes(cause.err)...)
+		}
 	case kindRetrying, kindBlocked:
 		switch {
 		case cause.err == nil:
@@ -147,8 +150,6 @@ func (r *reporter) logResult(j *job) {
 		}
 	case kindStopped:
 		r.log(slog.LevelError, j, "stopped: see `postrider inbox list`", errorAttributes(cause.err)...)
-	case kindParked:
-		r.log(slog.LevelError, j, j.step.outcome+", parked", "error", cause.err)
 	case kindFull:
 		// A consumer at its limit reaches it again with almost every message.
 		now := time.Now()

@@ -1,20 +1,12 @@
 package inbox
 
-import (
-	"cmp"
-	"errors"
-	"time"
-)
+import "errors"
 
 // result is what an attempt or a step tells the policy.
 type result struct {
 	kind kind
 	err  error
 	text string // The description that is stored with the message.
-
-	// The failures that the inbox has counted.
-	attempts      int
-	firstFailedAt time.Time
 }
 
 // kind has the same text as the verdicts and states that the SQL functions return.
@@ -36,6 +28,7 @@ const (
 	kindSuspect   kind = "suspect"   // A process died while this handler and others were running.
 	kindCrashed   kind = "crashed"   // Crashes have used up the attempts.
 	kindContended kind = "contended" // Another transaction holds the message or its aggregate.
+	kindWorn      kind = "worn"      // The message has used up many of its deliveries.
 )
 
 // An attempt was rolled back.
@@ -47,23 +40,16 @@ const (
 	kindInterrupted kind = "interrupted" // A shutdown has ended a retry.
 )
 
-// Storing has ended. It can also find that the message is a duplicate, stale or invalid.
+// Storing has ended.
 const (
-	kindCounted  kind = "counted"  // The inbox has counted the failure.
-	kindHandled  kind = "handled"  // The message is completed, so there is nothing to store.
-	kindRetrying kind = "retrying" // This and the next two are the states of a deferred message.
-	kindBlocked  kind = "blocked"
-	kindStopped  kind = "stopped"
-	kindHold     kind = "hold"   // Nothing was stored, because the aggregate is catching up.
-	kindFull     kind = "full"   // The deferred messages are at their limit.
-	kindLocked   kind = "locked" // Another transaction has locked the aggregate.
-)
-
-// Parking has ended.
-const (
-	kindParked     kind = "parked"
-	kindRejected   kind = "rejected" // A processor leaves the parking to its caller.
-	kindUnparkable kind = "unparkable"
+	kindHandled    kind = "handled"  // The message is completed, so there is nothing to store.
+	kindRetrying   kind = "retrying" // This and the next two are the states of a deferred message.
+	kindBlocked    kind = "blocked"
+	kindStopped    kind = "stopped"
+	kindHold       kind = "hold"       // Nothing was stored, because the aggregate is catching up.
+	kindFull       kind = "full"       // The deferred messages are at their limit.
+	kindLocked     kind = "locked"     // Another transaction has locked the aggregate.
+	kindUnattended kind = "unattended" // Nothing was stored, because nothing would retry it.
 )
 
 // An attempt or a step could not use the database.
@@ -83,14 +69,4 @@ func unavailable(err error) result {
 // resultOf returns a result for an error that did not come from the handler.
 func resultOf(k kind, err error) result {
 	return result{kind: k, err: err, text: describe(err)}
-}
-
-// invalid returns the result for a message that the inbox cannot accept.
-func invalid(err error) result {
-	return result{kind: kindInvalid, err: err, text: describe(err), attempts: 1}
-}
-
-// asRejection returns the error for a message that is parked because of this result.
-func (r result) asRejection(reason string) *RejectedError {
-	return &RejectedError{reason, r.attempts, cmp.Or(r.firstFailedAt, time.Now()), r.err}
 }

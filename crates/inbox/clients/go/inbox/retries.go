@@ -12,7 +12,6 @@ import (
 // retries runs the deferred messages that are due. Only one goroutine at a time may call take.
 type retries[T any] struct {
 	*runner[T]
-	deferrals *deferrals
 }
 
 // poll runs the retries that are due on workers of their own. It returns when ctx has ended and all are idle.
@@ -101,7 +100,7 @@ func (r *retries[T]) retry(ctx context.Context, t *taken, handler HandlerOf[T]) 
 			r.gate.enter(true)
 			t.alone = true
 		}
-		r.advance(ctx, []*job{j}, handler, nil)
+		r.advance(ctx, []*job{j}, handler)
 		if j.done() {
 			return
 		}

@@ -10,16 +10,6 @@ import (
 
 type route struct{ exchange, key string }
 
-// routeHeaders are the headers from which the route of a parked message is restored.
-func (m Delivery) routeHeaders(queue string) amqp.Table {
-	return amqp.Table{
-		"inbox_parked_queue":       queue,
-		"inbox_parked_message_id":  m.ID,
-		"inbox_parked_exchange":    m.Exchange,
-		"inbox_parked_routing_key": m.RoutingKey,
-	}
-}
-
 // withOriginalRoute restores the exchange and the routing key of a message that has returned to a queue
 // through the default exchange.
 func (m Delivery) withOriginalRoute() Delivery {

@@ -53,7 +53,10 @@ func TestAMessageKeepsItsRoute(t *testing.T) {
 			}
 			check("deferred", stored)
 			for _, queue := range []string{"reports", "elsewhere"} {
-				maps.Copy(message.Headers, m.routeHeaders("reports"))
+				maps.Copy(message.Headers, amqp.Table{
+					"inbox_parked_queue": "reports", "inbox_parked_message_id": m.ID,
+					"inbox_parked_exchange": m.Exchange, "inbox_parked_routing_key": m.RoutingKey,
+				})
 				m = check("moved to "+queue, Delivery{Message: message, RoutingKey: queue})
 			}
 		})

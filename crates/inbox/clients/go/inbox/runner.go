@@ -14,21 +14,18 @@ import (
 // concurrent use, as long as each job has one caller at a time.
 type runner[T any] struct {
 	*calls
-	attempt  *attempt[T]
-	policy   policy
-	store    store
-	reporter *reporter
-	retries  *retries[T] // Exists with RetryFor.
-	gate     gate
+	attempt   *attempt[T]
+	policy    *policy
+	deferrals *deferrals
+	reporter  *reporter
+	retries   *retries[T]
+	gate      gate
 
 	lookedForStranded atomic.Bool
 }
 
-// parker publishes a message to the parking queue.
-type parker func(context.Context, *job) error
-
 func newRunner[T any](inbox Inbox, database transactor[T], config Options) (*runner[T], error) {
-	// The database would raise the same error as for a bad message id, and every message would be parked.
+	// The database would raise the same error as for a bad message id, and every message would stop.
 	if inbox.Consumer == "" || max(len(inbox.Consumer), len(inbox.Source)) > 255 {
 		return nil, errors.New("the consumer name must have 1 to 255 bytes, and the source at most 255")
 	}
@@ -38,18 +35,16 @@ func newRunner[T any](inbox Inbox, database transactor[T], config Options) (*run
 	if config.RetryFor < 0 {
 		return nil, errors.New("the setting RetryFor must not be negative")
 	}
-	if config.RetryFor > 0 && (len(config.Queue) > 255 || !isText(config.Queue)) {
+	if len(config.Queue) > 255 || !isText(config.Queue) {
 		return nil, errors.New("the setting Queue must be valid text of at most 255 bytes")
 	}
 	if config.Partitions < 0 || config.Partitions > math.MaxUint16 {
 		return nil, errors.New("the setting Partitions must be from 1 to 65535, or 0 for a queue without partitions")
 	}
-	if config.Partitions > 0 && config.RetryFor == 0 {
-		return nil, errors.New("the setting Partitions needs RetryFor, which keeps the order when partitions move between replicas")
-	}
 	if config.Partitions > 0 && len(config.partition(config.Partitions)) > 255 {
 		return nil, errors.New("the setting Queue must leave room for a partition's number within 255 bytes")
 	}
+	attended := config.RetryFor > 0
 	config = config.withDefaults()
 	c := &calls{inbox: inbox, config: config}
 	_, c.ownPool = any(database).(*pool)
@@ -58,14 +53,10 @@ func newRunner[T any](inbox Inbox, database transactor[T], config Options) (*run
 	}
 	r := &runner[T]{calls: c, reporter: newReporter(inbox.Consumer, config)}
 	c.watchdog = newWatchdog(c, &r.reporter.problems)
-	if config.RetryFor == 0 {
-		r.policy, r.store = &parking{attempts: config.Attempts, earlyWait: config.EarlyWait}, failures{c}
-	} else {
-		d := &deferrals{calls: c, queue: cmp.Or(config.Queue, inbox.Source)}
-		r.policy, r.store, r.retries = &deferring{}, d, &retries[T]{r, d}
-	}
-	concurrent := config.Workers > 1 || r.retries != nil
-	r.attempt = &attempt[T]{calls: c, database: database, store: r.store, reporter: r.reporter, concurrent: concurrent}
+	r.policy, r.retries = &policy{attempts: config.Attempts}, &retries[T]{r}
+	r.deferrals = &deferrals{calls: c, queue: cmp.Or(config.Queue, inbox.Source)}
+	r.deferrals.attended.Store(attended)
+	r.attempt = &attempt[T]{calls: c, database: database, store: r.deferrals, reporter: r.reporter}
 	return r, nil
 }
 
@@ -75,43 +66,41 @@ func (r *runner[T]) warnOfStranded(ctx context.Context) {
 		return
 	}
 	var queue *string
-	if r.retries != nil {
-		queue = &r.retries.deferrals.queue
+	if r.deferrals.attended.Load() {
+		queue = &r.deferrals.queue
 	}
 	switch warning, err := r.fetch(ctx, "select postrider.inbox_stranded($1, $2)", r.inbox.Consumer, queue); {
 	case warning != "":
 		r.config.Logger.Warn(warning)
 	case isUnreachable(err):
 		r.lookedForStranded.Store(false)
-	case queue != nil && err != nil: // Without RetryFor, the database need not have inbox_deferred.sql.
+	case err != nil:
 		r.config.Logger.Warn("cannot look for stranded messages", "error", explain(err))
 	}
 }
 
 // advance performs the first job's steps until it is done or has to pause. The others share its attempt.
 //
-// A later job is stored or parked only in its own turn. It would otherwise overtake the earlier messages of its
+// A later job is stored only in its own turn. It would otherwise overtake the earlier messages of its
 // aggregate, which were rolled back with it.
-func (r *runner[T]) advance(ctx context.Context, jobs []*job, handler HandlerOf[T], park parker) {
+func (r *runner[T]) advance(ctx context.Context, jobs []*job, handler HandlerOf[T]) {
 	j := jobs[0]
 	if j.step.action == actionWait {
 		r.attemptInTurn(ctx, jobs, handler)
 	}
 	if j.step.action == actionStore && ctx.Err() == nil {
-		res, err := r.store.save(ctx, j)
-		r.afterStep(ctx, j, res, err)
-	}
-	if j.step.action == actionPark && ctx.Err() == nil {
-		res, err := r.park(ctx, j, park)
+		res, err := r.deferrals.save(ctx, j)
 		r.afterStep(ctx, j, res, err)
 	}
 }
 
 // decide asks the policy for the job's next step, and reports the result.
-func (r *runner[T]) decide(j *job, res result, now time.Time) {
+func (r *runner[T]) decide(j *job, res result) {
+	_, hasAggregate := j.message.aggregate()
+	j.history.inPlace = r.config.Workers == 1 && !j.history.isRetry && !hasAggregate
 	j.result = res
-	j.step = r.policy.next(j.step, &j.history, res, now)
-	j.due = now.Add(jittered(j.step.pause))
+	j.step = r.policy.next(j.step, &j.history, res)
+	j.due = time.Now().Add(jittered(j.step.pause))
 	r.reporter.report(j)
 }
 
@@ -131,10 +120,10 @@ func (r *runner[T]) giveUp(ctx context.Context, j *job) error {
 	if j.taken == nil {
 		return r.cancelNote(ctx, j)
 	}
-	r.decide(j, result{kind: kindInterrupted}, time.Now())
-	res, err := r.store.save(ctx, j)
+	r.decide(j, result{kind: kindInterrupted})
+	res, err := r.deferrals.save(ctx, j)
 	if err == nil {
-		r.decide(j, res, time.Now())
+		r.decide(j, res)
 	}
 	return err
 }
@@ -146,25 +135,8 @@ func (r *runner[T]) attemptInTurn(ctx context.Context, jobs []*job, handler Hand
 		defer r.gate.leave(alone)
 	}
 	for _, reached := range r.attempt.run(ctx, jobs, handler) {
-		r.decide(reached.job, reached.result, time.Now())
+		r.decide(reached.job, reached.result)
 	}
-}
-
-// park returns an error only if it cannot use the database. A processor passes no parker.
-func (r *runner[T]) park(ctx context.Context, j *job, park parker) (result, error) {
-	// Any other message has set the baseline with its failure, or does not need one.
-	if j.step.cause.kind == kindInvalid {
-		if err := r.setBaseline(ctx, j); err != nil {
-			return result{}, err
-		}
-	}
-	if park == nil {
-		return result{kind: kindRejected}, nil
-	}
-	if err := park(ctx, j); err != nil {
-		return resultOf(kindUnparkable, err), nil
-	}
-	return result{kind: kindParked}, nil
 }
 
 // afterStep passes the result of a step, or its error from the database, to the policy.
@@ -178,5 +150,5 @@ func (r *runner[T]) afterStep(ctx context.Context, j *job, res result, err error
 	default:
 		res = unavailable(err)
 	}
-	r.decide(j, res, time.Now())
+	r.decide(j, res)
 }

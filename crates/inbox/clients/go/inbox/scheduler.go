@@ -183,12 +183,10 @@ func (s *scheduler) giveBack(jobs []*job) []*job {
 	if first.step.problem == ReasonFull {
 		s.full = append(s.full, first)
 	}
-	if first.step.problem == ReasonDatabase {
-		if s.outages == 0 {
-			s.pause()
-		}
-	} else if k := first.result.kind; k != kindParked && k != kindUnparkable { // Parking says nothing about the database.
+	if first.step.problem != ReasonDatabase {
 		s.outages = 0
+	} else if s.outages == 0 {
+		s.pause()
 	}
 	settled := func(j *job) bool { return !j.running && j.done() }
 	s.jobs = slices.DeleteFunc(s.jobs, settled)

@@ -22,7 +22,6 @@ const (
 	ReasonStarting = "starting" // The consumer has not subscribed yet.
 	ReasonBroker   = "broker"   // It cannot connect to RabbitMQ or consume from the queue.
 	ReasonDatabase = "database" // It cannot use the database or the inbox.
-	ReasonParking  = "parking"  // It cannot park a message.
 	ReasonFull     = "full"     // Its deferred messages have reached their limit.
 	ReasonStopped  = "stopped"  // It has ended.
 )
@@ -42,7 +41,7 @@ func (h *Health) Status() Status {
 }
 
 // If there are several problems, the reason that comes first here is reported.
-var precedence = []string{ReasonStopped, ReasonDatabase, ReasonBroker, ReasonStarting, ReasonFull, ReasonParking}
+var precedence = []string{ReasonStopped, ReasonDatabase, ReasonBroker, ReasonStarting, ReasonFull}
 
 // problems tracks what keeps a consumer from working. Each problem has an owner, such as a job or the subscription,
 // which keeps trying and clears the problem when it succeeds.

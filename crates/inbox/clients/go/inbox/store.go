@@ -2,74 +2,29 @@ package inbox
 
 import (
 	"context"
-	"crypto/rand"
 	"errors"
-	"math"
-	"strconv"
 	"strings"
-	"time"
 )
 
-// store writes about a message outside the handler's transaction.
-type store interface {
-	// inOrder reports whether a claim must stay behind the deferred messages of its aggregate.
-	inOrder() bool
-	// start returns the verdict on a redelivery and its details, as selectStart selects them.
-	start(ctx context.Context, c claim, alone bool) (string, error)
-	// save performs actionStore, which also removes the note of the attempt.
-	save(ctx context.Context, j *job) (result, error)
-}
-
-const selectStart = "select concat_ws('|', verdict, attempts, extract(epoch from first_failed_at)::bigint, last_error) from "
-
-// failures is the store without RetryFor. It counts failures in the inbox, and the broker keeps the message.
-type failures struct{ *calls }
-
-func (failures) inOrder() bool { return false }
-
-func (f failures) start(ctx context.Context, c claim, alone bool) (string, error) {
-	return f.fetchImpatiently(ctx, selectStart+"postrider.inbox_start_attempt($1, $2, $3, $4, $5)",
-		f.inbox.Consumer, c.ID, min(f.config.Attempts, math.MaxInt32), alone, c.source)
-}
-
-func (f failures) save(ctx context.Context, j *job) (result, error) {
-	const query = `select attempts || ' ' || extract(epoch from first_failed_at)::bigint
-		from postrider.inbox_record_failure($1, $2, $3, $4)`
-	if err := f.setBaseline(ctx, j); err != nil {
-		return result{}, err
-	}
-	answer, err := withStorable(j.step.cause.text, func(text string) (string, error) {
-		arguments := []any{f.inbox.Consumer, j.message.ID, text, f.inbox.Source}
-		return f.call(ctx, callOptions{lockLimit: lockWait, needsProof: true}, statement{query, arguments})
-	})
-	if isAboutTheMessage(err) {
-		return invalid(err), nil
-	} else if err != nil {
-		return result{}, err
-	}
-	j.noted = false
-	if attempts, since, found := strings.Cut(answer, " "); found {
-		return result{kind: kindCounted}.withCount(attempts, since), nil
-	}
-	return result{kind: kindHandled}, nil
-}
+// This file has what a consumer notes about an attempt outside the handler's transaction.
 
 // noteStart makes an attempt count even if the process dies. It returns a result if the handler must not run.
-func (c *calls) noteStart(ctx context.Context, s store, j *job, claimed claim, alone bool) (*result, error) {
+func (c *calls) noteStart(ctx context.Context, j *job, claimed claim) (*result, error) {
 	if err := c.setBaseline(ctx, j); err != nil {
 		return nil, err
 	}
-	answer, err := s.start(ctx, claimed, alone)
+	const query = "select concat_ws('|', verdict, last_error) from postrider.inbox_start_in_order($1, $2, $3, $4, $5)"
+	answer, err := c.fetchImpatiently(ctx, query, c.inbox.Consumer, claimed.ID, claimed.Aggregate, j.alone(), claimed.source)
 	if err != nil {
 		return nil, err
 	}
-	switch fields := strings.Split(answer, "|"); fields[0] {
+	switch verdict, text, _ := strings.Cut(answer, "|"); verdict {
 	case "defer":
 		return &result{kind: kindBehind, err: errDefer}, nil
 	case "alone":
 		return &result{kind: kindSuspect}, nil
 	case "exhausted":
-		crashed := resultOf(kindCrashed, errors.New(fields[3])).withCount(fields[1], fields[2])
+		crashed := resultOf(kindCrashed, errors.New(text))
 		return &crashed, nil
 	case "start":
 		j.noted = true
@@ -86,12 +41,6 @@ func (c *calls) cancelNote(ctx context.Context, j *job) (err error) {
 }
 
 const cancelAttempt = "select postrider.inbox_cancel_attempt($1, $2, $3)::text"
-
-// probeInbox returns an error unless the inbox is usable. Unlike a trial claim, it writes nothing.
-func (c *calls) probeInbox(ctx context.Context) error {
-	_, err := c.fetch(untraced(ctx), cancelAttempt, c.inbox.Consumer, rand.Text(), c.inbox.Source)
-	return explain(err)
-}
 
 // setBaseline makes a message the next one of an aggregate that has no sequence number yet. A claim that is rolled
 // back takes its baseline with it. Without this call, the next message would set the baseline, and this one would be
@@ -123,12 +72,4 @@ func withStorable(text string, call func(string) (string, error)) (string, error
 		return call(toASCII(text))
 	}
 	return answer, err
-}
-
-// withCount adds the number of attempts and the time of the first failure, as the inbox has returned them.
-func (r result) withCount(attempts, epoch string) result {
-	seconds, _ := strconv.ParseInt(epoch, 10, 64)
-	r.attempts, _ = strconv.Atoi(attempts)
-	r.firstFailedAt = time.Unix(seconds, 0)
-	return r
 }

@@ -17,9 +17,6 @@ type subscription struct {
 	arrivals chan *job // A nil job says that RabbitMQ has stopped delivering from a queue.
 	closed   chan *amqp.Error
 	over     chan struct{}
-
-	// Whether subscribing has not raised the number of consumers, as with a standby of a quorum queue.
-	isUncounted bool
 }
 
 // subscribe connects and subscribes. With ifUnattended, it returns errResigned unless the queue has no consumer.
@@ -66,10 +63,6 @@ func (c *consumer[T]) open(s *subscription, ifUnattended bool, shared amqp.Table
 	if err := s.link.call(func() error { return s.link.channel.Qos(s.acks.prefetch, 0, false) }); err != nil {
 		return err
 	}
-	var before *int
-	if c.retries == nil { // Only a loop without RetryFor needs to know whether it is counted.
-		before = s.countConsumers(c.sources[0].queue)
-	}
 	for _, from := range c.sources {
 		arguments := amqp.Table{}
 		maps.Copy(arguments, shared)
@@ -86,20 +79,7 @@ func (c *consumer[T]) open(s *subscription, ifUnattended bool, shared amqp.Table
 			return c.suggestPartitions(s.link, err)
 		}
 	}
-	if before != nil && *before > 0 {
-		after := s.countConsumers(c.sources[0].queue)
-		s.isUncounted = after != nil && *after == *before
-	}
 	return nil
-}
-
-// countConsumers returns how many loops are subscribed, including this one, or nil if RabbitMQ does not tell.
-func (s *subscription) countConsumers(queue string) *int {
-	count := s.link.countConsumers(queue)
-	if count != nil && *count > 0 && s.isUncounted {
-		*count++
-	}
-	return count
 }
 
 func (s *subscription) forward(deliveries <-chan amqp.Delivery) {

@@ -75,10 +75,10 @@ func (r *record) failureCounts() bool {
 //
 // The batch ends early before a message that cannot be handled now, and the work done until then is committed.
 // After a handler's failure, handleAll sets r.failure and returns errRollback.
-func (r *record) handleAll(t *watch, inbox Inbox, inOrder bool, jobs []*job, handle func(*job) error) error {
+func (r *record) handleAll(t *watch, inbox Inbox, from *origin, jobs []*job, handle func(*job) error) error {
 	var claims []claim
 	for _, j := range jobs[1:] {
-		c, err := inbox.newClaim(j.message.Message, inOrder)
+		c, err := inbox.newClaim(j.message.Message, from)
 		if err != nil {
 			break // The error is reported when this message is the first of a transaction.
 		}

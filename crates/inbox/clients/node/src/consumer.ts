@@ -1,13 +1,13 @@
 /**
  * The consumer loop.
  *
- * A message is acknowledged only after it was committed, deferred or parked, and is never requeued. After a
- * subscription has ended, the loop subscribes again only when it can work. An outage of the database or the parking
- * queue therefore costs at most one delivery, however long it lasts.
+ * A message is acknowledged only after it was committed or deferred, and is never requeued. After a
+ * subscription has ended, the loop subscribes again only when it can work. An outage of the database
+ * therefore costs at most one delivery, however long it lasts.
  */
 
 import type { ClientBase } from 'pg';
-import { type Delivery, Intake } from './broker/intake';
+import { Intake } from './broker/intake';
 import { Queue } from './broker/queue';
 import { nestedAdapters } from './database/sql';
 import type { Handler } from './handling/attempt';
@@ -16,18 +16,16 @@ import { Retries } from './handling/retries';
 import { Runner } from './handling/runner';
 import { Scheduler, type SchedulerOptions } from './handling/scheduler';
 import type { Inbox } from './model/message';
-import type { Deferring } from './model/options';
 import { type AnyOptions, type DatabaseOptions, open, type ProcessorOptions } from './processor';
 import { Health, Status } from './telemetry/status';
 
 export interface QueueOptions extends SchedulerOptions {
-  /** Without `retryForMs`, messages that cannot be handled go to the queue `<queue>.parked`. */
   queue: string;
   /** One URL, or several separated by commas, which are tried in turn. */
   amqpUrl: string;
   /** Is kept up to date, for a readiness probe. */
   status?: Status;
-  /** The number that was given to `postrider queue declare --partitions`. It requires `retryForMs`. */
+  /** The number that was given to `postrider queue declare --partitions`. */
   partitions?: number;
 }
 
@@ -37,13 +35,7 @@ export interface ConsumeOptions extends Omit<ProcessorOptions, 'queue'>, QueueOp
 export function consume<T = ClientBase>(
   name: Inbox | string,
   handler: Handler<T>,
-  options: (ConsumeOptions | (DatabaseOptions<T> & QueueOptions)) & { retryForMs?: undefined },
-): Promise<void>;
-/** Also keeps each aggregate in order while its handler fails, by deferring its messages. */
-export function consume<T = ClientBase>(
-  name: Inbox | string,
-  handler: Handler<T>,
-  options: Deferring<ConsumeOptions> | Deferring<DatabaseOptions<T> & QueueOptions>,
+  options: ConsumeOptions | (DatabaseOptions<T> & QueueOptions),
 ): Promise<void>;
 export async function consume<T>(
   name: Inbox | string,
@@ -51,9 +43,6 @@ export async function consume<T>(
   options: AnyOptions<T> & QueueOptions,
 ): Promise<void> {
   const { signal, workers = 1, partitions } = options;
-  if (partitions != null && options.retryForMs == null) {
-    throw new TypeError('partitions requires the option retryForMs');
-  }
   const queue = new Queue(options.amqpUrl, options.queue, new Scheduler(options).prefetch, partitions);
   const inbox = asInbox(name);
   if (options.database && nestedAdapters.has(options.database)) {
@@ -63,14 +52,13 @@ export async function consume<T>(
     );
   }
   const [database, pool] = open(options);
-  const runner = new Runner(inbox, database, options, workers);
-  const retries = runner.deferrals && new Retries(runner, runner.deferrals);
+  const runner = new Runner(inbox, database, options, { workers, isAttended: true });
+  const retries = new Retries(runner);
   const { reporter } = runner;
   for (const line of [...pool.warnings, ...queue.warnings]) reporter.warnOnce(line);
   const { watchdog } = runner.calls;
   const health = new Health(options.status ?? new Status(), reporter.metrics, reporter);
   reporter.health = health;
-  const park = (job: Delivery) => queue.park(job.delivery, inbox.consumer, job.rejection());
 
   const stopping = new AbortController();
   const stop = () => {
@@ -81,9 +69,9 @@ export async function consume<T>(
   if (signal?.aborted) stop();
   // One connection more than the workers lets the poll run while all of them are busy.
   const trim = () => pool.trim(Math.floor(workers) + 1);
-  const retrying = retries?.run(handler, Math.floor(workers), stopping.signal, trim);
+  const retrying = retries.run(handler, Math.floor(workers), stopping.signal, trim);
   try {
-    await new Intake(queue, runner, health, handler, park, options).run();
+    await new Intake(queue, runner, health, handler, options).run();
   } finally {
     signal?.removeEventListener('abort', stop);
     stop();

@@ -14,7 +14,7 @@ import { Retries } from './handling/retries';
 import { Runner } from './handling/runner';
 import { unexpected } from './model/errors';
 import type { Inbox, Message, Outcome, Properties } from './model/message';
-import type { AttemptOptions, Deferring, Settings } from './model/options';
+import type { AttemptOptions } from './model/options';
 
 export interface ProcessorOptions extends AttemptOptions {
   databaseUrl: string;
@@ -26,7 +26,7 @@ export interface DatabaseOptions<T> extends AttemptOptions {
 }
 
 /** Either kind of options, as the library's own code reads them. */
-export type AnyOptions<T> = Settings & { databaseUrl?: string; database?: Database<T> };
+export type AnyOptions<T> = AttemptOptions & { databaseUrl?: string; database?: Database<T> };
 
 /** Returns the source of transactions that the options name, and the library's pool, which may stay unused. */
 export function open<T>(options: AnyOptions<T>): [Source<T>, Pool] {
@@ -41,12 +41,14 @@ export function open<T>(options: AnyOptions<T>): [Source<T>, Pool] {
 
 /**
  * Handles one message at a time, in call order, on its own connection or in the transactions of `database`.
- * `R` is the type of the option `retryForMs`.
+ *
+ * It defers a message that fails only once `runDue` has been called, or if it has the option `retryForMs`. Until then,
+ * nothing would retry that message, so `process` keeps trying it.
  */
-export class Processor<T = ClientBase, R extends number | undefined = undefined> {
+export class Processor<T = ClientBase> {
   readonly inbox: Inbox;
   private readonly runner: Runner<T>;
-  private readonly retries?: Retries<T>;
+  private readonly retries: Retries<T>;
   private readonly pool: Pool;
   private readonly signal?: AbortSignal;
   /** Whether `database` was made from a test's transaction, so that retries have no connection of their own. */
@@ -54,21 +56,14 @@ export class Processor<T = ClientBase, R extends number | undefined = undefined>
   private lastCall: Promise<unknown> = Promise.resolve();
   private retrying = false;
 
-  constructor(
-    inbox: Inbox | string,
-    options: (ProcessorOptions | DatabaseOptions<T>) & { retryForMs?: undefined },
-  );
-  constructor(
-    inbox: Inbox | string,
-    options: (Deferring<ProcessorOptions> | Deferring<DatabaseOptions<T>>) & { retryForMs: R },
-  );
+  constructor(inbox: Inbox | string, options: ProcessorOptions | DatabaseOptions<T>);
   constructor(inbox: Inbox | string, options: AnyOptions<T>) {
     const [database, pool] = open(options);
     [this.pool, this.signal] = [pool, options.signal];
     this.isNested = options.database !== undefined && nestedAdapters.has(options.database);
     this.inbox = asInbox(inbox);
-    this.runner = new Runner(this.inbox, database, options);
-    this.retries = this.runner.deferrals && new Retries(this.runner, this.runner.deferrals);
+    this.runner = new Runner(this.inbox, database, options, { isAttended: options.retryForMs != null });
+    this.retries = new Retries(this.runner);
     for (const line of pool.warnings) this.runner.reporter.warn(line);
   }
 
@@ -76,12 +71,8 @@ export class Processor<T = ClientBase, R extends number | undefined = undefined>
    * Resolves when the message may be acknowledged. Waits for as long as the database is unusable, or has no room
    * for a deferred message, because a requeue would use up a delivery.
    *
-   * @throws RejectedError if the message must be parked or dead-lettered, which never happens with `retryForMs`.
+   * @throws RejectedError if the message must be dead-lettered, which never happens once the processor defers.
    */
-  process(
-    message: Message & Properties,
-    handler: Handler<T>,
-  ): Promise<R extends number ? Outcome | 'deferred' : Outcome>;
   process(message: Message & Properties, handler: Handler<T>): Promise<Outcome | 'deferred'> {
     const [job, { signal }] = [new Job(message), this];
     return this.enqueue(async () => {
@@ -106,13 +97,12 @@ export class Processor<T = ClientBase, R extends number | undefined = undefined>
    * second. It logs database errors instead of rejecting, and returns 0 while an earlier call is still running.
    */
   async runDue(handler: Handler<T>): Promise<number> {
-    const { retries } = this;
-    if (!retries) throw new TypeError('runDue needs the option retryForMs');
+    this.runner.deferrals.isAttended = true;
     if (this.retrying) return 0;
     this.retrying = true;
     const run = async () => {
       await this.runner.warnOfStranded();
-      return retries.runDue(handler, this.signal);
+      return this.retries.runDue(handler, this.signal);
     };
     try {
       return await (this.isNested ? this.enqueue(run) : run());

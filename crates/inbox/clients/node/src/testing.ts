@@ -59,6 +59,8 @@ const RESET = `do $$ begin
   end if;
 end $$`;
 
+const BEHIND = 'earlier messages of this aggregate are deferred, or this one was handled from another queue';
+
 /** Concurrent deliveries on one connection take turns, because they would otherwise share a transaction. */
 const lastTurns = new WeakMap<object, Promise<void>>();
 
@@ -149,19 +151,23 @@ export async function deliver<T = ClientBase>(
       if (result.kind === 'failed') thrown.push(result.error);
       runner.decide(job, result);
     }
-    if (job.step.action !== 'wait') await runner.advance([job], recording);
+    if (job.step.action === 'store') await runner.advance([job], recording);
   };
   const isShared = typeof database === 'function' ? nestedAdapters.has(database) : !('idleCount' in database);
   const turn = lastTurns.get(database)?.then(advance, advance) ?? advance();
   if (isShared) lastTurns.set(database, turn);
   await turn;
   const { kind, error } = job.result;
-  if (thrown.length > 0 && kind !== 'handled') throw thrown[0];
+  if (thrown.length > 0) throw thrown[0];
   if (job.done) return job.verdict() as Outcome;
   if (kind === 'outage' && isMissingInbox(error)) {
     throw new Error('this database has no inbox: call install() first', { cause: error });
   }
-  throw error ?? job.step.cause?.error ?? job.rejection();
+  throw (
+    error ??
+    job.step.cause?.error ??
+    (kind === 'unattended' && !job.step.cause ? new Error(BEHIND) : job.rejection())
+  );
 }
 
 function onPg(source: ClientBase | Pool): Database<ClientBase> {

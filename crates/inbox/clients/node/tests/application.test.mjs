@@ -26,6 +26,7 @@ function open(t, options = {}) {
   const processor = new Processor(t.name, {
     databaseUrl,
     retryForMs: 60_000,
+    attempts: 1,
     logger: { warn() {} },
     ...options,
   });
@@ -59,14 +60,10 @@ function unusualValues() {
 }
 
 test('whatever a handler throws is a failure of its message', async (t) => {
-  const [deferring, parking, values] = [
-    open(t),
-    open(t, { retryForMs: undefined, attempts: 1 }),
-    unusualValues(),
-  ];
+  const [deferring, rejecting, values] = [open(t), open(t, { retryForMs: undefined }), unusualValues()];
   for (const [index, value] of values.entries()) {
     assert.equal(await deferring.process(message(index), thrower(value)), 'deferred');
-    await assert.rejects(parking.process(message(`p${index}`), thrower(value)), { attempts: 1 });
+    await assert.rejects(rejecting.process(message(`p${index}`), thrower(value)), { attempts: 1 });
   }
   await makeDue(t);
   assert.ok((await deferring.runDue(async ({ id }) => thrower(values[id])())) >= values.length);
@@ -94,9 +91,8 @@ test('bodies, headers, payloads and error texts are bound', async (t) => {
   await processor.process(message(1), handler);
   await makeDue(t);
   await processor.runDue(handler);
-  await assert.rejects(open(t, { retryForMs: undefined, attempts: 1 }).process(message(2), handler));
   const texts = query.mock.calls.map((call) => call.arguments[0]).join('\n');
-  assert.match(texts, /inbox_defer\(\$1.*inbox_settle\(\$1.*inbox_record_failure\(\$1/s);
+  assert.match(texts, /inbox_defer\(\$1.*inbox_settle\(\$1/s);
   assert.doesNotMatch(texts, new RegExp(`s3cret|${btoa('s3cret')}`));
 });
 

@@ -61,7 +61,12 @@ for (const [source, options] of Object.entries(SOURCES)) {
       test(`${fault} throws ${thrown} after an error that is ${error} (${source})`, async (t) => {
         const pool = new pg.Pool({ connectionString: databaseUrl, max: 1 });
         const logger = { warn() {} };
-        const processor = new Processor(t.name, { ...options(pool), retryForMs: 3_600_000, logger });
+        const processor = new Processor(t.name, {
+          ...options(pool),
+          retryForMs: 3_600_000,
+          attempts: 1,
+          logger,
+        });
         t.after(() => Promise.all([processor.close(), pool.end()]));
         const fail = t.mock.fn(async () => {
           armed = { step: fault, thrown };

@@ -62,9 +62,9 @@ for (const code of ['42501', '22P02', '57014']) {
 
 test('an adapter cannot hide the error of a handler or of the store', async (t) => {
   const errors = [new Error('refused')];
-  const failing = refusing((text) => text.includes('inbox_record_failure') && errors.pop());
+  const failing = refusing((text) => text.includes('inbox_defer(') && errors.pop());
   const swallowing = (work) => failing(work).catch(() => {});
-  await assert.rejects(open(t, swallowing).process(message, fail), { message: 'Error: down', attempts: 1 });
+  assert.equal(await open(t, swallowing, { retryForMs: 60_000 }).process(message, fail), 'deferred');
   assert.deepEqual(errors, []);
 });
 

@@ -23,16 +23,12 @@ function recordMetrics(counted, gauges) {
   metrics.setGlobalMeterProvider({ getMeter: () => meter });
 }
 
-function observe(
-  { history, times = 1, result, attempts, elapsed_ms: elapsedMs = 0, sqlstate, retry = 1 },
-  mode,
-) {
+function observe({ history, times = 1, result, in_place: inPlace, sqlstate, retry = 1 }, mode) {
   const [outcomes, levels, counted, gauges] = [[], [], [], new Map()];
   recordMetrics(counted, gauges);
   const log = (level) => (line) => line.includes('onOutcome failed') || levels.push(level);
   const runner = new Runner({ consumer: 'c' }, assert.fail, {
     attempts: 12,
-    retryForMs: mode === 'parking' ? undefined : 60_000,
     logger: { debug: log('debug'), warn: log('warning'), error: log('error') },
     onOutcome(_, outcome) {
       outcomes.push(outcome);
@@ -43,12 +39,13 @@ function observe(
   runner.reporter.health = new Health(status, runner.reporter.metrics);
   runner.reporter.health.clear('starting');
   const taken = mode === 'retry' ? { number: '1', attempt: `${retry}` } : undefined;
-  const job = new Job({ id: 'E-1', body: Buffer.alloc(0) }, taken);
-  const details = { text: 'out of stock', error: { severity: 'ERROR', code: sqlstate }, attempts };
-  for (const kind of Array(times).fill(history).flat()) runner.decide(job, { kind, ...details }, 0);
+  const headers = inPlace ? {} : { aggregate_type: 'order', aggregate_id: '42' };
+  const job = new Job({ id: 'E-1', body: Buffer.alloc(0), headers }, taken);
+  const details = { text: 'out of stock', error: { severity: 'ERROR', code: sqlstate } };
+  for (const kind of Array(times).fill(history).flat()) runner.decide(job, { kind, ...details });
   for (const list of [outcomes, levels, counted]) list.length = 0;
 
-  runner.decide(job, { kind: result, ...details }, elapsedMs);
+  runner.decide(job, { kind: result, ...details });
   assert.equal(gauges.get('postrider_inbox_connected'), Number(status.reason !== 'database'));
   const observed = {
     step: job.step.action,

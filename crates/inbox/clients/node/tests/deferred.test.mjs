@@ -1,4 +1,4 @@
-// A Processor with retryForMs. Needs DATABASE_URL: a fresh database with the inbox.
+// A Processor that defers. Needs DATABASE_URL: a fresh database with the inbox.
 
 import assert from 'node:assert/strict';
 import { after, test } from 'node:test';
@@ -18,6 +18,7 @@ const of = (aggregate, id, seq) => ({
 });
 const succeed = async () => {};
 const fail = () => Promise.reject(new RangeError('down'));
+const poison = () => Promise.reject(new PoisonError('unknown product'));
 
 /** A processor whose consumer is named after the test. */
 function open(t, options = {}, inbox = {}) {
@@ -27,6 +28,7 @@ function open(t, options = {}, inbox = {}) {
     {
       databaseUrl,
       retryForMs: 60_000,
+      attempts: 1,
       logger: { warn: (line) => lines.push(line) },
       onOutcome: ({ id }, outcome) => outcomes.push(`${id} ${outcome}`),
       ...options,
@@ -140,7 +142,6 @@ test('properties from another library are read, and malformed ones are poison', 
 
 test('what cannot be handled is stored as stopped, and stops again', async (t) => {
   const { processor, retry, stored } = open(t, {}, { checkSequence: true });
-  const poison = () => Promise.reject(new PoisonError('unknown product'));
   for (const message of [of(1, 'poison'), of(2, 'zero', 0), of(3, 'text', 'x'), of('\0', 'nul'), { body }]) {
     assert.equal(await processor.process(message, poison), 'deferred');
   }
@@ -162,7 +163,7 @@ test('at the limit, process waits while runDue makes room', async (t) => {
   assert.deepEqual(handled, ['first', 'second']);
 });
 
-test('a slow retry blocks deliveries only if it is suspected of a crash', async (t) => {
+test('a delivery waits for a slow retry', async (t) => {
   const { processor, query, retry } = open(t);
   for (const crashed of [false, true]) {
     const steps = [];
@@ -174,14 +175,14 @@ test('a slow retry blocks deliveries only if it is suspected of a crash', async 
     }
     const slow = retry(async () => {
       steps.push('start');
-      await (crashed ? sleep(200) : until(() => steps.length > 1));
+      await sleep(200);
       steps.push('end');
     });
     await until(() => steps.length > 0);
     assert.equal(await processor.runDue(assert.fail), 0);
     await processor.process(of(2, `live ${crashed}`), async () => steps.push('live'));
     assert.equal(await slow, 1);
-    assert.equal(steps.join(' '), crashed ? 'start end live' : 'start live end');
+    assert.equal(steps.join(' '), 'start end live');
   }
 });
 
@@ -194,15 +195,44 @@ test('a shutdown during a retry costs no attempt', async (t) => {
   assert.deepEqual(rows, [{ attempts: 0, running: null }]);
 });
 
-test('without the option, a rejected first number stays the next one', async (t) => {
-  const options = { retryForMs: undefined, attempts: 1, earlyWaitMs: 0 };
+test('a rejected first number stays the next one', async (t) => {
+  const options = { retryForMs: undefined };
   const { processor, lines } = open(t, options, { checkSequence: true });
-  await assert.rejects(processor.process(of(1, 'first', 5), fail), { reason: 'exhausted' });
+  await assert.rejects(processor.process(of(1, 'first', 5), poison), { reason: 'poison' });
   await assert.rejects(processor.process(of(1, 'second', 6), assert.fail), { reason: 'early' });
   assert.equal(await processor.process(of(1, 'first', 5), succeed), 'process');
   assert.equal(await processor.process(of(1, 'old', 4), assert.fail), 'stale');
   assert.match(lines.at(-1), /^old: stale: .* number 4, .* not handled \(aggregate order\/1\)$/);
-  await assert.rejects(processor.runDue(succeed), /needs the option retryForMs/);
+});
+
+test('a processor keeps a failed message until runDue has been called', async (t) => {
+  const { processor, outcomes, lines, stored } = open(t, { retryForMs: undefined });
+  const processed = processor.process(of(1, 'placed'), fail);
+  await until(() => outcomes.length >= 2);
+  assert.match(lines[0], /runDue has not been called: RangeError: down/);
+  assert.deepEqual(await stored(), []);
+  await processor.runDue(assert.fail);
+  assert.equal(await processed, 'deferred');
+  assert.deepEqual(await stored(), ['placed retrying failed']);
+});
+
+test('a message without an aggregate is tried in place before it is deferred', async (t) => {
+  const handler = t.mock.fn(fail);
+  assert.equal(await open(t, { attempts: 3 }).processor.process({ id: 'E-1', body }, handler), 'deferred');
+  assert.equal(handler.mock.callCount(), 3);
+});
+
+test('a message with few deliveries left is stored before its handler runs', async (t) => {
+  const { processor, retry } = open(t);
+  const delivered = (count) => ({
+    id: `${count}`,
+    body,
+    redelivered: true,
+    headers: { 'x-delivery-count': count },
+  });
+  assert.equal(await processor.process(delivered(9), succeed), 'process');
+  assert.equal(await processor.process(delivered(10), succeed), 'deferred');
+  assert.equal(await retry(succeed), 1);
 });
 
 test('a malformed argument is refused instead of being taken for an outage', async (t) => {

@@ -80,8 +80,6 @@ await consume({ consumer: 'report-worker', checkSequence: true }, handle, {
   workers: Number(env.WORKERS),
   batchSize: Number(env.BATCH_SIZE),
   batchWaitMs: Number(env.BATCH_WAIT_MS),
-  attempts: 3,
-  earlyWaitMs: Number(env.EARLY_WAIT_MS),
   signal: stop.signal,
   onOutcome: ({ id, type }, outcome) => type === 'placed' || console.log('outcome', id, outcome),
 });

@@ -116,16 +116,16 @@ test('a failure is logged and traced with its type, stack and cause', async (t) 
   class CardError extends Error {}
   const lines = [];
   const logger = { warn: (line) => lines.push(line) };
-  const processor = new Processor('spans', { databaseUrl, queue: 'payments', attempts: 2, logger });
+  const processor = new Processor('spans', { databaseUrl, queue: 'payments', retryForMs: 60_000, logger });
   t.after(() => processor.close());
   const headers = { aggregate_type: 'order', aggregate_id: '42' };
   const sent = { ...message, headers, correlationId: 'C-1', routingKey: 'order.placed' };
   async function chargeCard() {
     throw new CardError('declined', { cause: new RangeError('amount') });
   }
-  await assert.rejects(processor.process(sent, chargeCard), { message: 'CardError: declined: amount' });
+  assert.equal(await processor.process(sent, chargeCard), 'deferred');
   const stack = /at chargeCard .*Caused by: RangeError: amount/s;
-  assert.match(lines[0], /^E-1: failure 1: CardError: declined: amount \(aggregate order\/42\)/);
+  assert.match(lines[0], /^E-1: failed, deferred: CardError: declined: amount \(aggregate order\/42\)/);
   assert.match(lines[0], stack);
   const [{ name, kind, root, status, exception, attributes }] = spans;
   assert.deepEqual([name, kind, root], ['process payments', SpanKind.CONSUMER, true]);
@@ -332,9 +332,8 @@ test('bad settings fail at once', async () => {
     { retryForMs: 0 },
     { retryForMs: '1' },
     { status: {} },
-    { partitions: 2 },
-    { partitions: 0, retryForMs: 1 },
-    { partitions: 1.5, retryForMs: 1 },
+    { partitions: 0 },
+    { partitions: 1.5 },
   ]) {
     await assert.rejects(consume('c', assert.fail, { ...good, ...bad }), TypeError);
   }

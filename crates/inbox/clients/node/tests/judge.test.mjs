@@ -4,7 +4,7 @@ import assert from 'node:assert/strict';
 import { readFileSync } from 'node:fs';
 import { test } from 'node:test';
 import { OBSERVE, TERMINATE } from '../dist/watchdog/heartbeats.js';
-import { judge, mayReturn, mustResign } from '../dist/watchdog/judge.js';
+import { judge, mustResign } from '../dist/watchdog/judge.js';
 
 const table = JSON.parse(readFileSync(new URL('../../../tests/watchdog.json', import.meta.url)));
 const DEADLINE_MS = 35_000;
@@ -18,19 +18,12 @@ for (const row of table.judge) {
 
 for (const { name, unable_s: seconds, holds, partitions = false, expect, ...row } of table.resign) {
   const { joined_ago_s: joined = Infinity, redelivered_ago_s: redelivered = Infinity } = row;
-  const { defers = false, alone = false } = row;
   const peers = {
     partitions,
-    defers,
-    alone,
     joinedAgoMs: joined * 1000,
     redeliveredAgoMs: redelivered * 1000,
   };
   test(name, () => assert.equal(mustResign(seconds * 1000, DEADLINE_MS, holds, peers), expect));
-}
-
-for (const { name, defers, partitions, expect } of table.return) {
-  test(name, () => assert.equal(mayReturn(defers, partitions), expect));
 }
 
 test('the statements are those of all libraries', () => {

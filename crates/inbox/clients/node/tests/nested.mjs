@@ -320,7 +320,7 @@ for (const driver of Object.keys(DRIVERS)) {
 
     it('a message with a late step is deferred until an attempt awaits the step', async (t) => {
       const { db, written } = await open(t, driver);
-      const options = { database: withDrizzle(db), retryForMs: 60_000, logger: { warn() {} } };
+      const options = { database: withDrizzle(db), retryForMs: 60_000, attempts: 1, logger: { warn() {} } };
       const processor = new Processor(randomUUID(), options);
       const handler = (_, tx) => givingUp(1, LATE_STEPS.fails)(tx);
       assert.equal(await processor.process(message(), handler), 'deferred');

@@ -144,7 +144,7 @@ test('the isolation level is kept, and conflicts cost no attempt', async () => {
   assert.equal(await counter(), before + 8);
 });
 
-test('a handler that ends the transaction is parked at once', async () => {
+test('a handler that ends the transaction is rejected at once', async () => {
   for (const statement of ['commit', 'rollback']) {
     const handler = (_, tx) => query(tx, statement);
     const processed = new Processor('c', options).process(message(statement), handler);
@@ -170,7 +170,7 @@ test('a transaction that has ended is refused', async () => {
 
 test('a failed message is deferred and retried', async () => {
   const before = await counter();
-  const processor = new Processor('deferring', { ...options, retryForMs: 60_000 });
+  const processor = new Processor('deferring', { ...options, retryForMs: 60_000, attempts: 1 });
   const increment = (_, tx) => query(tx, 'update report set counter = counter + 1 returning id');
   const fail = (_, tx) => increment(_, tx).then(() => query(tx, 'select 1 / 0'));
   assert.equal(await processor.process({ id: 'large', body: Buffer.alloc(10_000) }, fail), 'deferred');
@@ -219,7 +219,12 @@ test('a processor works in the transaction of a test, and a loop refuses it', as
   const [before, rollback] = [await counter(), new Error('the test has ended')];
   // The library's short transactions cannot change the isolation level of the test's.
   const run = onPool(pool)(async (tx) => {
-    const nested = { ...options, database: isPrisma ? withPrisma(tx) : withDrizzle(tx), retryForMs: 60_000 };
+    const nested = {
+      ...options,
+      database: isPrisma ? withPrisma(tx) : withDrizzle(tx),
+      retryForMs: 60_000,
+      attempts: 1,
+    };
     const loop = consume('c', assert.fail, {
       ...nested,
       queue: 'q',

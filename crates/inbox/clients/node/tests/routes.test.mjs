@@ -3,7 +3,7 @@
 import assert from 'node:assert/strict';
 import { readFileSync } from 'node:fs';
 import { test } from 'node:test';
-import { routeHeaders, withOriginalRoute } from '../dist/model/route.js';
+import { withOriginalRoute } from '../dist/model/route.js';
 
 const cases = JSON.parse(readFileSync(new URL('../../../tests/routes.json', import.meta.url)));
 
@@ -15,7 +15,13 @@ for (const { name, delivered, headers, expect } of cases) {
     let message = receive(headers, ...delivered);
     const seen = [message, receive(headers, message.exchange, message.routingKey)];
     for (const queue of ['reports', 'elsewhere']) {
-      message = receive({ ...message.headers, ...routeHeaders(message, 'reports') }, '', queue);
+      const parked = {
+        inbox_parked_queue: 'reports',
+        inbox_parked_message_id: message.id,
+        inbox_parked_exchange: message.exchange,
+        inbox_parked_routing_key: message.routingKey,
+      };
+      message = receive({ ...message.headers, ...parked }, '', queue);
       seen.push(message);
     }
     const routes = seen.map(({ exchange, routingKey }) => [exchange, routingKey]);

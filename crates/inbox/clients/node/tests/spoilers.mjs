@@ -36,8 +36,13 @@ export function spoil(t, pg, name, statements) {
 
 /** `source` has the option `database` or `databaseUrl`. */
 export function testSpoiledCommits(adapter, { pg, Processor, pool }, source) {
-  function open(t, options) {
-    const processor = new Processor(t.name, { ...source, ...options, logger: { warn() {} } });
+  function open(t) {
+    const processor = new Processor(t.name, {
+      ...source,
+      retryForMs: 60_000,
+      attempts: 1,
+      logger: { warn() {} },
+    });
     t.after(() => processor.close());
     return processor;
   }
@@ -48,7 +53,7 @@ export function testSpoiledCommits(adapter, { pg, Processor, pool }, source) {
 
   for (const { name, statements } of table.spoilers) {
     test(`${name} before the commit is a failed attempt (${adapter})`, async (t) => {
-      const processor = open(t, { retryForMs: 60_000 });
+      const processor = open(t);
       spoil(t, pg, 'inbox_claim', statements);
       assert.equal(await processor.process(message, async () => {}), 'deferred');
       const expected = source.database ? /instead of committing/ : /is aborted|committed or rolled back/;
@@ -61,15 +66,8 @@ export function testSpoiledCommits(adapter, { pg, Processor, pool }, source) {
 
     test(`a message is stored again after ${name} (${adapter})`, async (t) => {
       const pending = spoil(t, pg, 'inbox_defer(', statements);
-      assert.equal(await open(t, { retryForMs: 60_000 }).process(message, fail), 'deferred');
+      assert.equal(await open(t).process(message, fail), 'deferred');
       assert.deepEqual([pending, await storedErrors(t)], [[], 'Error: down']);
-    });
-
-    test(`a failure is not taken for counted after ${name} (${adapter})`, async (t) => {
-      const pending = spoil(t, pg, 'inbox_record_failure(', statements);
-      const handler = t.mock.fn(fail);
-      await assert.rejects(open(t, { attempts: 1 }).process(message, handler), { attempts: 1 });
-      assert.deepEqual([pending, handler.mock.callCount()], [[], 2]);
     });
   }
 }

@@ -23,8 +23,6 @@ func startOptions() inbox.Options {
 		AMQPURL:          os.Getenv("AMQP_URL"),
 		Prefetch:         uint16(number("PREFETCH")),
 		StatementTimeout: time.Duration(number("STATEMENT_TIMEOUT_MS")) * time.Millisecond,
-		Attempts:         3,
-		EarlyWait:        time.Duration(number("EARLY_WAIT_MS")) * time.Millisecond,
 	}
 	options := inbox.Options{
 		Config:     config,

@@ -22,7 +22,6 @@ export class Handover {
     private readonly health: Health,
     private readonly deadlineMs: number,
     private readonly partitions: boolean,
-    private readonly defers: boolean,
   ) {}
 
   /** Notes that this loop or another subscribes. */
@@ -35,7 +34,7 @@ export class Handover {
   }
 
   async mustResign(holds: () => boolean, count: CountConsumers): Promise<boolean> {
-    const { health, deadlineMs, partitions, defers } = this;
+    const { health, deadlineMs, partitions } = this;
     if (!isOverdue(health.unableMs, deadlineMs, holds())) {
       [this.countAt, this.others] = [undefined, null];
       return false;
@@ -51,7 +50,7 @@ export class Handover {
     this.others = others;
     const now = performance.now();
     const times = { joinedAgoMs: now - this.joinedAt, redeliveredAgoMs: now - this.redeliveredAt };
-    const peers = { partitions, defers, alone: others === 0, ...times };
+    const peers = { partitions, ...times };
     const resigns = mustResign(health.unableMs, deadlineMs, holds(), peers);
     if (resigns) this.noteJoined(); // The loop may return at once, if the queue has no other consumer.
     return resigns;

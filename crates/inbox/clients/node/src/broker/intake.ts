@@ -10,7 +10,6 @@ import type { Runner } from '../handling/runner';
 import { Scheduler, type SchedulerOptions } from '../handling/scheduler';
 import { describe } from '../model/errors';
 import type { Health } from '../telemetry/status';
-import { mayReturn } from '../watchdog/judge';
 import { CrowdedError } from '../watchdog/watch';
 import { Handover } from './handover';
 import type { CountConsumers, Queue } from './queue';
@@ -18,8 +17,6 @@ import type { Subscription } from './subscription';
 
 /** How often a loop checks whether it must give up its subscription, or can subscribe again. */
 const CHECK_MS = 250;
-/** The time between two probes of the database in a loop that has nothing else to do. */
-const PROBE_MS = 5000;
 /** The time after which RabbitMQ no longer counts the consumers that have just left. */
 const DEPARTURE_MS = 1000;
 
@@ -46,14 +43,11 @@ export class Delivery extends Job {
 export class Intake<T> {
   private readonly scheduler: Scheduler<Delivery>;
   private readonly handover: Handover;
-  private readonly defers: boolean;
   /** The current subscription, and the function that ends it. */
   private subscription?: Subscription;
   private end?: (reason: unknown) => void;
   /** How many subscriptions in a row have failed or ended without an acknowledgement. */
   private failures = 0;
-  private probeAt = 0;
-  private probing?: Promise<void>;
   private wake = () => {};
 
   constructor(
@@ -61,13 +55,11 @@ export class Intake<T> {
     private readonly runner: Runner<T>,
     private readonly health: Health,
     private readonly handler: Handler<T>,
-    private readonly park: (job: Delivery) => Promise<void>,
-    private readonly options: SchedulerOptions & { retryForMs?: number; signal?: AbortSignal },
+    private readonly options: SchedulerOptions & { signal?: AbortSignal },
   ) {
     this.scheduler = new Scheduler(options);
-    this.defers = Boolean(runner.deferrals);
     const { deadlineMs } = runner.calls.watchdog;
-    this.handover = new Handover(health, deadlineMs, Boolean(queue.partitions), this.defers);
+    this.handover = new Handover(health, deadlineMs, Boolean(queue.partitions));
   }
 
   /** Returns after a shutdown, when no worker is busy. */
@@ -76,7 +68,7 @@ export class Intake<T> {
     await this.dispatch();
     await this.runner.abandon(this.scheduler.jobs);
     this.end?.(this.options.signal?.reason);
-    await Promise.all([subscribing, this.probing]);
+    await subscribing;
   }
 
   private async dispatch(): Promise<void> {
@@ -90,7 +82,7 @@ export class Intake<T> {
         // A short batch needs more deliveries, and a redelivered message may crash the process again.
         if (taken.length < batchSize || taken[0]?.message.redelivered) this.subscription?.flush();
         this.runner
-          .advanceInTurn(taken, this.handler, this.park)
+          .advanceInTurn(taken, this.handler)
           .catch((error) => this.end?.(error))
           .then(() => this.finish(taken));
         continue;
@@ -109,11 +101,9 @@ export class Intake<T> {
   private finish(jobs: Delivery[]): void {
     const done = this.scheduler.giveBack(jobs);
     this.subscription?.acknowledge(done.map((job) => job.delivery));
-    // A parked message would be parked again if it were redelivered.
-    if (done.some(({ result }) => result.kind === 'parked' || result.kind === 'stopped'))
-      this.subscription?.flush();
+    // A message without an id would be stored again if it were redelivered.
+    if (done.some(({ result }) => result.kind === 'stopped')) this.subscription?.flush();
     if (done.length > 0) this.failures = 0;
-    this.probeAt = performance.now() + PROBE_MS;
     this.wake();
   }
 
@@ -124,7 +114,8 @@ export class Intake<T> {
       let problem: 'database' | 'broker' = 'database';
       try {
         // Only leaving shows whether the queue has another consumer.
-        const ifUnattended = hasResigned && mayReturn(this.defers, Boolean(this.queue.partitions));
+        // A loop that returns without being able to work would block a standby. Only partitions move on.
+        const ifUnattended = hasResigned && Boolean(this.queue.partitions);
         if (hasResigned) await sleep(DEPARTURE_MS, undefined, { signal });
         if (!ifUnattended) await this.prepare();
         problem = 'broker';
@@ -150,7 +141,7 @@ export class Intake<T> {
     while (!this.scheduler.canSubscribe) await sleep(CHECK_MS, undefined, { signal });
     runner.calls.watchdog.throwIfInTrouble();
     await runner.attempt.check();
-    if (this.queue.partitions) await runner.deferrals?.adoptPartitions();
+    if (this.queue.partitions) await runner.deferrals.adoptPartitions();
     await runner.warnOfStranded();
     this.health.clear('database');
     // The search for retries may still fail, and a subscription that ends again would use up a delivery.
@@ -179,10 +170,9 @@ export class Intake<T> {
       else if (!this.subscription) early.push(item);
       else if (!ended) this.accept(item);
     };
-    const mode = { ifUnattended, defers: this.defers };
-    await this.queue.subscribe(this.runner.reporter, mode, receive, async (subscription, count) => {
+    await this.queue.subscribe(this.runner.reporter, ifUnattended, receive, async (subscription, count) => {
       if (ended || this.options.signal?.aborted) throw ended ?? this.options.signal?.reason;
-      [this.subscription, this.end, this.probeAt] = [subscription, end, performance.now() + PROBE_MS];
+      [this.subscription, this.end] = [subscription, end];
       health.clear('broker');
       health.clear('starting');
       for (const item of early.splice(0)) this.accept(item);
@@ -202,13 +192,6 @@ export class Intake<T> {
   }
 
   private async supervise(count: CountConsumers, end: (reason: unknown) => void): Promise<void> {
-    // With `retryForMs`, the search for retries reveals an outage.
-    const isIdle = !this.defers && this.scheduler.jobs.size === 0 && !this.options.signal?.aborted;
-    if (isIdle && performance.now() >= this.probeAt) {
-      this.probing ??= this.runner.probe().then(() => {
-        [this.probing, this.probeAt] = [undefined, performance.now() + PROBE_MS];
-      });
-    }
     if (await this.handover.mustResign(() => this.scheduler.holds, count)) end(RESIGNED);
   }
 }

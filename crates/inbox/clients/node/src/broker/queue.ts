@@ -1,9 +1,7 @@
-/** The RabbitMQ side of the consumer loop: receiving and parking. */
+/** The RabbitMQ side of the consumer loop. */
 
 import { readFileSync } from 'node:fs';
-import { type ChannelModel, type ConsumeMessage, connect } from 'amqplib';
-import { describe, type RejectedError } from '../model/errors';
-import { routeHeaders, withOriginalRoute } from '../model/route';
+import { type ChannelModel, connect } from 'amqplib';
 import { within } from '../model/waiting';
 import type { Log } from '../telemetry/log';
 import { checkPartitions, exists, inspect, NOT_FOUND, prioritised, SET_PARTITIONS } from './partitions';
@@ -24,7 +22,7 @@ const PARTITION_PREFETCH_MIN = 4;
 /** Returns how many loops are subscribed, or null if RabbitMQ does not tell. */
 export type CountConsumers = () => Promise<number | null>;
 
-/** A queue or its partitions, and its parking queue. */
+/** A queue or its partitions. */
 export class Queue {
   private brokers: Broker[];
   /** The limit of each subscription. */
@@ -59,7 +57,7 @@ export class Queue {
   /** Subscribes until `use` ends. With `ifUnattended`, it does nothing unless the queue has no consumer. */
   subscribe(
     log: Log,
-    { ifUnattended, defers }: { ifUnattended: boolean; defers: boolean },
+    ifUnattended: boolean,
     receive: Receiver,
     use: (subscription: Subscription, count: CountConsumers) => Promise<void>,
   ): Promise<void> {
@@ -70,18 +68,11 @@ export class Queue {
       connection.on('close', onClose);
       let subscription: Subscription | undefined;
       try {
-        // Only a loop without `retryForMs` needs to know whether it is counted.
-        const before = defers ? null : await count();
         subscription = await within(
           SETUP_MS + 1000 * (this.partitions ?? 0),
           this.start(connection, log, receive),
         );
-        // A standby of a quorum queue does not raise the number of consumers.
-        const isUncounted = Boolean(before) && (await count()) === before;
-        await use(subscription, async () => {
-          const consumers = await count();
-          return consumers && isUncounted ? consumers + 1 : consumers;
-        });
+        await use(subscription, count);
       } finally {
         connection.off('close', onClose);
         await subscription?.close();
@@ -118,52 +109,6 @@ export class Queue {
       }
       throw error;
     }
-  }
-
-  /**
-   * Publishes a copy to the parking queue and waits for the confirm. It uses a separate connection, so that
-   * a refused publish does not requeue the original.
-   */
-  park(
-    { fields, properties, content }: ConsumeMessage,
-    consumer: string,
-    rejection: RejectedError,
-  ): Promise<void> {
-    // The job's own message is of no use here, because the handler may have changed it.
-    const message = withOriginalRoute({
-      ...fields,
-      id: properties.messageId ?? '',
-      type: '',
-      headers: properties.headers ?? {},
-      body: content,
-    });
-    const headers = {
-      ...properties.headers,
-      inbox_parked_reason: rejection.reason,
-      inbox_parked_error: describe(rejection).slice(0, 1000),
-      inbox_parked_attempts: { '!': 'int', value: rejection.attempts },
-      inbox_parked_first_failure: { '!': 'timestamp', value: Math.floor(+rejection.firstFailedAt / 1000) },
-      inbox_parked_consumer: consumer,
-      ...routeHeaders(message, this.name),
-      // The copy must not be routed elsewhere, expire, or be refused for naming another user.
-      CC: undefined,
-    };
-    const copy = { ...properties, headers, expiration: undefined, userId: undefined, deliveryMode: 2 };
-    const parking = `${this.name}.parked`;
-    return this.connected(async (connection) => {
-      const channel = await within(SETUP_MS, connection.createConfirmChannel());
-      const confirmed = new Promise<void>((resolve, reject) => {
-        channel.on('error', reject);
-        // An unroutable message is returned before it is confirmed.
-        channel.on('return', () =>
-          reject(new Error(`queue ${parking} is missing: run \`postrider queue declare\``)),
-        );
-        channel.sendToQueue(parking, content, { ...copy, mandatory: true }, (error) =>
-          error ? reject(error) : resolve(),
-        );
-      });
-      await within(60_000, confirmed);
-    });
   }
 
   private async connected(use: (connection: ChannelModel) => Promise<void>): Promise<void> {

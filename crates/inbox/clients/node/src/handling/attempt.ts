@@ -9,7 +9,7 @@ import { lend } from '../database/revocable';
 import { Pipelined } from '../database/sql';
 import { describe, EarlyError, MismatchError, PoisonError, readable, sqlstate } from '../model/errors';
 import type { Delivered, Inbox, Outcome } from '../model/message';
-import type { Settings } from '../model/options';
+import type { AttemptOptions } from '../model/options';
 import { causedBy } from '../outbox/cause';
 import { inSpan } from '../telemetry/tracing';
 import { type Calls, LOCK_WAIT_MS } from '../watchdog/calls';
@@ -26,11 +26,11 @@ import {
   SUPPORTED_INBOX,
   shouldProcess,
 } from './claims';
+import type { Deferrals } from './deferrals';
 import { Job } from './job';
 import { decodeMessage } from './properties';
 import { describeOutage, type Reporter } from './reporter';
 import type { Kind, Result } from './result';
-import type { Store } from './store';
 import { GUARD, handleAll, ROLLBACK, TransactionRecord } from './transaction';
 
 /** Writes through its second argument, and neither commits nor rolls back. */
@@ -49,27 +49,31 @@ const READ_ONLY_ROLE = "select current_setting('default_transaction_read_only')"
 /** For how long batches take turns after one of them had a conflict. */
 const TURNS_MS = 30_000;
 
+/** Half of the deliveries after which a quorum queue of RabbitMQ 4 drops a message by default. */
+const WORN_DELIVERIES = 10;
+
 /** Safe for concurrent use, as long as each job has one caller at a time. */
 export class Attempt<T> {
   private turnsUntil = 0;
   /** Whether the role's transactions are read-only by default, which a function cannot override. */
   private hasReadOnlyRole = false;
 
-  /** @param concurrent Whether other handlers may be running in this process. */
+  /** @param isSerial Whether there is one worker, so that a retry must not run beside any other call. */
   constructor(
     private readonly inbox: Inbox,
     private readonly calls: Calls<T>,
-    private readonly store: Store<T>,
+    private readonly store: Deferrals<T>,
     private readonly reporter: Reporter,
-    private readonly options: Settings,
-    private readonly concurrent: boolean,
+    private readonly options: AttemptOptions,
+    private readonly isSerial: boolean,
   ) {}
 
   /** Rejects unless the database accepts a claim. The trial claim is rolled back. */
   async check(timeoutMs?: number): Promise<void> {
     const job = new Job({ id: randomUUID(), body: Buffer.alloc(0) });
+    const claim = claimOf(this.inbox, job.message, { queue: this.store.queue, isSerial: false });
     const rollBack = () => Promise.reject(ROLLBACK);
-    await this.transact(job, this.claimOf(job), new TransactionRecord(), rollBack, { timeoutMs });
+    await this.transact(job, claim, new TransactionRecord(), rollBack, { timeoutMs });
   }
 
   /**
@@ -114,12 +118,13 @@ export class Attempt<T> {
   private async handle(jobs: Job[], claim: Claim, handler: Handler<T>): Promise<[Job, Result][]> {
     const [first, record, { signal }] = [jobs[0] as Job, new TransactionRecord(), this.options];
     if (first.message.redelivered && !first.noted && !first.taken) {
-      const refusal = await this.store.noteStart(first, claim, first.alone || !this.concurrent);
+      if (this.store.isAttended && isWorn(first.message)) return [[first, { kind: 'worn' }]];
+      const refusal = await this.store.noteStart(first, claim);
       if (refusal) return [[first, refusal]];
     }
     const work: Work<T> = async (transaction, watch) => {
       // This worker may have been waiting for a connection or a lock.
-      if (this.concurrent && signal?.aborted) throw ROLLBACK;
+      if (signal?.aborted) throw ROLLBACK;
       const handle = (job: Job) => this.invoke(handler, job, transaction);
       await handleAll(watch, jobs, (job) => this.claimOf(job), handle, record, signal);
     };
@@ -144,7 +149,7 @@ export class Attempt<T> {
 
   /** Throws `PoisonError` if the message cannot be claimed. */
   private claimOf({ message, taken }: Job): Claim {
-    const claim = claimOf(this.inbox, message, this.store.inOrder);
+    const claim = claimOf(this.inbox, message, { queue: this.store.queue, isSerial: this.isSerial });
     if (!taken) return claim;
     if (taken.defect) throw new PoisonError(taken.defect);
     // The message was stored without its number, so the inbox would not refuse it again.
@@ -200,9 +205,7 @@ export class Attempt<T> {
   /** Rejects with the handler's error even if ending its span or recording its metrics fails too. */
   private async invoke(handler: Handler<T>, job: Job, transaction: T): Promise<unknown> {
     // A copy made from the stored form is exactly what a retry would get, and the handler may change it.
-    const message = this.store.inOrder
-      ? decodeMessage(job.properties, Buffer.from(job.message.body))
-      : job.message;
+    const message = decodeMessage(job.properties, Buffer.from(job.message.body));
     const call = async (lent: T) => requireFinished(await handler(message, lent));
     let failure: { error: unknown } | undefined;
     const remember = (error: unknown) => {
@@ -239,6 +242,12 @@ export class Attempt<T> {
   }
 }
 
+/** Each crash costs all prefetched messages a delivery, so one with few left is stored before any handler runs. */
+function isWorn({ headers }: Delivered): boolean {
+  const count = headers['x-delivery-count'];
+  return Number.isInteger(count) && (count as number) >= WORN_DELIVERIES;
+}
+
 /** Looks at the result, because a wrapper can hide that the handler is a generator function. */
 function requireFinished(result: unknown): void {
   if (types.isGeneratorObject(result)) {
@@ -256,6 +265,6 @@ function beforeHandler(error: unknown): Result {
   if (error instanceof EarlyError) return { kind: 'early', text };
   if (error instanceof MismatchError) return { kind: 'mismatch', text };
   if (error instanceof PoisonError) return { kind: 'invalid', text };
-  if (isAboutTheMessage(error)) return { kind: 'invalid', text, error, attempts: 1 };
+  if (isAboutTheMessage(error)) return { kind: 'invalid', text, error };
   return { kind: isConflict(error) ? 'conflict' : 'outage', text, error };
 }

@@ -7,7 +7,7 @@ import type { Inbox, Message } from '../model/message';
 
 export function asInbox(given: Inbox | string): Inbox {
   const inbox = typeof given === 'string' ? { consumer: given } : given;
-  // The database would raise the same error as for a bad message id, and every message would be parked.
+  // The database would raise the same error as for a bad message id, and every message would stop.
   if (
     !inbox?.consumer ||
     [inbox.consumer, inbox.source ?? ''].some((name) => Buffer.byteLength(name) > 255)
@@ -66,6 +66,13 @@ export function positionOf(inbox: Inbox, message: Message): Position | undefined
   }
 }
 
+/** Who makes a claim, if that is a loop or a processor. */
+interface Origin {
+  queue: string;
+  /** Whether retries and deliveries exclude each other, in all processes. */
+  isSerial: boolean;
+}
+
 /** The arguments of a claim. */
 export interface Claim {
   consumer: string;
@@ -75,38 +82,40 @@ export interface Claim {
   aggregate: string | null;
   seq: string | null;
   startAtOne: boolean;
-  /** Whether the claim respects deferred messages. */
-  inOrder: boolean;
+  /** With it, the claim respects deferred messages. */
+  origin?: Origin;
   /** The number of the deferred message that is retried. */
   taken?: string;
 }
 
 /** Throws `PoisonError` if the message cannot be claimed. */
-export function claimOf(inbox: Inbox, message: Message, inOrder = false): Claim {
+export function claimOf(inbox: Inbox, message: Message, origin?: Origin): Claim {
   const [consumer, source] = [inbox.consumer, inbox.source ?? ''];
   const [id, position] = [validId(message), checkedPosition(inbox, message)];
-  const name = inOrder && !position ? aggregateOf(message) : null;
+  const name = origin && !position ? aggregateOf(message) : null;
   const { aggregate, seq } = position ?? { aggregate: name && storable(name), seq: null };
   const startAtOne = Boolean(inbox.startAtOne);
-  return { consumer, id, source, hash: hash(message), aggregate, seq, startAtOne, inOrder };
+  return { consumer, id, source, hash: hash(message), aggregate, seq, startAtOne, origin };
 }
 
 /** A source for `claimStatement` that allows the claim at every isolation level. */
 export const ANY_ISOLATION = "set_config('postrider.any_isolation', 'on', true)";
 
 /**
- * Refuses an inbox before version 11, which added this function. The server resolves the name when it parses a
+ * Refuses an inbox before version 12, which added this function. The server resolves the name when it parses a
  * statement, so nothing runs on such an inbox.
  */
-export const SUPPORTED_INBOX = "where 'postrider.inbox_require_writable'::regproc is not null";
+export const SUPPORTED_INBOX = "where 'postrider.inbox_rename_queue'::regproc is not null";
 
 /** Claims a message and returns the verdict. `from` prepares the transaction for that. */
 export function claimStatement(claim: Claim, from = ANY_ISOLATION): Statement {
-  const { consumer, id, source, aggregate, seq, startAtOne, hash, taken } = claim;
-  const call = `${claimFunction(claim)}($1::text, $2::text, $3::text, null, $4::text, $5::text::bigint,
-    $6::text::boolean, decode($7::text, 'hex')${taken ? ', $8::text::bigint' : ''})`;
+  const { consumer, id, source, aggregate, seq, startAtOne, hash, origin, taken } = claim;
   const values = [consumer, id, source, aggregate, seq, `${startAtOne}`, hash];
-  return [`select ${call} as verdict from ${from}`, taken ? [...values, taken] : values];
+  const shared = `$1::text, $2::text, $3::text, null, $4::text, $5::text::bigint,
+    $6::text::boolean, decode($7::text, 'hex')`;
+  if (!origin) return [`select postrider.inbox_claim(${shared}) as verdict from ${from}`, values];
+  const call = `postrider.inbox_claim_from($8::text, ${origin.isSerial}, ${shared}${taken ? ', $9::text::bigint' : ''})`;
+  return [`select ${call} as verdict from ${from}`, [...values, origin.queue, ...(taken ? [taken] : [])]];
 }
 
 /** Adds one character to a setting for each claim. A rollback to a savepoint undoes both. */
@@ -116,14 +125,15 @@ const COUNT_CLAIM =
 /** Prepares the claims of one consumer. Each is made only when it is fetched from `postrider_claims`. */
 export function declareClaims(claims: Claim[]): Statement {
   const first = claims[0] as Claim;
+  const { queue, isSerial } = first.origin as Origin;
   const rows = claims.map(({ id, hash, aggregate, seq }) => ({ id, hash, aggregate, seq }));
   return [
     `declare postrider_claims no scroll cursor for
-     select ${claimFunction(first)}($1::text, id, $2::text, null, aggregate, seq, ${first.startAtOne},
-       decode(hash, 'hex')) as verdict
+     select postrider.inbox_claim_from($4::text, ${isSerial}, $1::text, id, $2::text, null, aggregate, seq,
+       ${first.startAtOne}, decode(hash, 'hex')) as verdict
      from json_to_recordset($3::text::json) as message (id text, hash text, aggregate text, seq bigint)
      where ${COUNT_CLAIM}`,
-    [first.consumer, first.source, JSON.stringify(rows)],
+    [first.consumer, first.source, JSON.stringify(rows), queue],
   ];
 }
 
@@ -137,10 +147,6 @@ export function checkClaims(fetched: number): Statement {
      from pg_cursors where name = 'postrider_claims'
      and length(current_setting('postrider.claims', true)) <> ${fetched}`,
   ];
-}
-
-function claimFunction({ inOrder }: Claim): string {
-  return inOrder ? 'postrider.inbox_claim_in_order' : 'postrider.inbox_claim';
 }
 
 export function usableId({ id }: Message): string | null {

@@ -4,11 +4,11 @@ import { interval, type Statement } from '../database/sql';
 import { describe } from '../model/errors';
 import type { Inbox } from '../model/message';
 import type { Calls } from '../watchdog/calls';
-import { aggregateOf, type Claim, positionOf, SUPPORTED_INBOX, storable, usableId } from './claims';
+import { aggregateOf, positionOf, SUPPORTED_INBOX, storable, usableId } from './claims';
 import { Job, type Taken } from './job';
 import { decodeMessage } from './properties';
 import type { Kind, Result } from './result';
-import { asAscii, IMPATIENT, START, STRANDED, Store } from './store';
+import { Store } from './store';
 
 /** A thousand years. PostgreSQL's timestamps would overflow long before `Infinity`. */
 const LONGEST_MS = 1000 * 365 * 86_400_000;
@@ -34,16 +34,17 @@ interface TakeResult extends Taken {
   body: string;
 }
 
-/** The store with `retryForMs`: the deferred messages of one consumer and queue. */
+/** The deferred messages of one consumer and queue. */
 export class Deferrals<T> extends Store<T> {
-  readonly inOrder = true;
+  /** Whether anything will retry a stored message. */
+  isAttended = false;
   private readonly retryFor: string;
   private bookmark: string | null = null;
 
   constructor(
     inbox: Inbox,
     calls: Calls<T>,
-    private readonly queue: string,
+    readonly queue: string,
     retryForMs: number,
   ) {
     super(inbox, calls);
@@ -77,31 +78,29 @@ export class Deferrals<T> extends Store<T> {
     return job;
   }
 
+  /** Performs the step `store`, which also removes the note of the attempt. */
   async save(job: Job): Promise<Result> {
+    if (!this.isAttended) {
+      if (job.step.reason === 'failed' || job.step.reason === 'poison') await this.setBaseline(job);
+      await this.cancelNote(job);
+      return { kind: 'unattended' };
+    }
     const text = job.step.cause?.text?.slice(0, 10_000) ?? '';
     const state = await (job.taken ? this.settle(job, job.taken, text) : this.defer(job, text));
     job.noted = false;
     return { kind: state as Kind };
   }
 
+  /** Returns a warning about deferred messages that this consumer will not retry, or an empty text. */
   stranded(): Promise<string> {
-    return this.calls.call([STRANDED, [this.inbox.consumer, this.queue]]);
+    const values = [this.inbox.consumer, this.isAttended ? this.queue : null];
+    return this.calls.call(['select postrider.inbox_stranded($1::text, $2::text)', values]);
   }
 
   /** Makes the messages that were deferred under the name of a partition belong to the queue itself. */
   async adoptPartitions(): Promise<void> {
     const values = [this.inbox.consumer, this.queue];
     await this.calls.call(['select postrider.inbox_adopt_partitions($1::text, $2::text)::text', values]);
-  }
-
-  protected start({ consumer, id, aggregate, source }: Claim, alone: boolean): Promise<string> {
-    return this.calls.call(
-      [
-        `${START} from postrider.inbox_start_in_order($1::text, $2::text, $3::text, ${alone}, $4::text)`,
-        [consumer, id, aggregate, source],
-      ],
-      IMPATIENT,
-    );
   }
 
   /** Stores a delivery. */
@@ -126,4 +125,8 @@ export class Deferrals<T> extends Store<T> {
     const settle = (error: string): Statement => [SETTLE, [...values, error || null]];
     return this.calls.callWithContent([settle(text), settle(asAscii(text))]);
   }
+}
+
+function asAscii(text: string): string {
+  return text.replace(/[^ -~\n]/g, '?');
 }

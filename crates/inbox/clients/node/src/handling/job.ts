@@ -63,7 +63,7 @@ export class Job {
   }
 
   get done(): boolean {
-    return this.step.action === 'acknowledge';
+    return this.step.action === 'acknowledge' || this.step.action === 'reject';
   }
 
   /** Whether the next step is an attempt beside which no other handler may run. */
@@ -79,12 +79,12 @@ export class Job {
 
   /** The error that describes why the message is not handled. */
   rejection(): RejectedError {
-    return asRejection(this.step.cause ?? this.result);
+    return asRejection(this.step.cause ?? this.result, this.history.failures);
   }
 
   /** What a processor returns or throws for a job that is done. */
   verdict(): Outcome | 'deferred' {
-    if (this.result.kind === 'rejected') throw this.rejection();
+    if (this.step.action === 'reject') throw this.rejection();
     const { outcome } = this.step;
     return outcome === 'process' || outcome === 'duplicate' || outcome === 'stale' ? outcome : 'deferred';
   }

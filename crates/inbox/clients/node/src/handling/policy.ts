@@ -18,20 +18,20 @@ const FREE_LOSSES = 2;
 
 /** What the runner does next with a message. `wait` is followed by an attempt. */
 export interface Step {
-  readonly action: 'acknowledge' | 'wait' | 'store' | 'park';
-  /** The result that has led to storing or parking. */
+  readonly action: 'acknowledge' | 'wait' | 'store' | 'reject';
+  /** The result that has led to this step. */
   readonly cause?: Result;
-  /** The reason that is stored or parked with the message. */
-  readonly reason?: RejectedError['reason'] | 'failed' | 'crashed';
+  /** The reason that is stored with the message, or for which a processor rejects it. */
+  readonly reason?: RejectedError['reason'] | 'failed' | 'crashed' | 'redelivered';
   /** The time before the action, without jitter. */
   readonly pauseMs?: number;
   /** Why the loop is not ready meanwhile. */
-  readonly problem?: 'database' | 'parking' | 'full';
+  readonly problem?: 'database' | 'full';
   /** What the application is told now. */
   readonly outcome?: AnyOutcome;
 }
 
-/** What the policy remembers about a message. Failures are counted in the database instead. */
+/** What the policy remembers about a message. */
 export class History {
   /** No other handler may run beside it. */
   alone = false;
@@ -45,21 +45,27 @@ export class History {
   conflicts = 0;
   holds = 0;
   outages = 0;
-  earlySince?: number;
+  /** The failures in this process. Those of a deferred message are counted in the database. */
+  failures = 0;
+  /** It has no aggregate and there is one worker, so only keeping it stops others from overtaking it. */
+  inPlace = false;
 
   /** @param isRetry Whether the message comes from the deferred messages, and not from the broker. */
   constructor(readonly isRetry: boolean) {}
 }
 
-/** The rules that apply with and without `retryForMs`. */
-export abstract class Policy {
+/** A message that fails is stored, and inbox_deferred.sql decides when it is retried or stops. */
+export class Policy {
   /** The outages that any message has met. They explain the connections that were lost before. */
   private outages = 0;
 
+  /** @param attempts How often a message is tried in place. */
+  constructor(private readonly attempts: number) {}
+
   /** Returns the step that follows the result of `last`, and updates the history. */
-  next(last: Step, history: History, result: Result, now: number): Step {
+  next(last: Step, history: History, result: Result): Step {
     // The database works, so the next outage starts with a short pause.
-    if (['counted', 'early', 'conflict', 'full', 'hold'].includes(result.kind)) history.outages = 0;
+    if (['unattended', 'early', 'conflict', 'full', 'hold'].includes(result.kind)) history.outages = 0;
     switch (result.kind) {
       case 'process':
       case 'duplicate':
@@ -70,104 +76,70 @@ export abstract class Policy {
         history.alone = true;
         return { action: 'wait' };
       case 'conflict':
-        if (history.conflicts >= FREE_CONFLICTS) return { action: 'store', cause: result, reason: 'failed' };
+        if (history.conflicts >= FREE_CONFLICTS) return this.afterFailure(history, result);
         history.conflicts++;
         history.alone ||= history.conflicts >= CONFLICTS_BEFORE_ALONE;
         return { action: 'wait', pauseMs: doublingMs(history.conflicts, 5000) / 10 };
       case 'lost':
         history.losses++;
         if (history.lostAfter === this.outages || history.losses > FREE_LOSSES) {
-          return { action: 'store', cause: result, reason: 'failed' };
+          return this.afterFailure(history, result);
         }
         // This is probably an outage. The handler is blamed if it recurs while the database works.
         history.lostAfter = this.outages;
         return { action: 'wait', pauseMs: 100 };
       case 'failed':
+        return this.afterFailure(history, result);
       case 'poison':
-        return { action: 'store', cause: result, reason: result.kind };
+        history.failures++;
+        return { action: 'store', cause: result, reason: 'poison' };
       case 'locked':
       case 'crowded':
         return repeat(last, 1000, last.problem === 'full' ? 'full' : undefined);
       case 'outage': {
         this.outages++;
-        const mayBeCause = last.cause?.kind === 'lost' && history.losses > FREE_LOSSES;
-        const step: Step = this.outageExcuses(last) && !mayBeCause ? { action: 'wait' } : last;
+        // The outage explains a lost connection, so that failure is forgotten.
+        const isExcused = last.cause?.kind === 'lost' && history.losses <= FREE_LOSSES;
+        const step: Step = isExcused ? { action: 'wait' } : last;
         return repeat(step, doublingMs(++history.outages, 5000), 'database');
       }
+      case 'unattended':
+        return this.withoutStoring(last, history);
       default:
-        return this.setAside(last, history, result, now);
+        return this.setAside(last, history, result);
     }
   }
 
-  /** Whether the failure is forgotten if an outage keeps this step from storing it. */
-  protected abstract outageExcuses(step: Step): boolean;
+  private afterFailure(history: History, cause: Result): Step {
+    history.failures++;
+    if (history.inPlace && history.failures < this.attempts) return retryInPlace(history, cause);
+    return { action: 'store', cause, reason: 'failed' };
+  }
+
+  /** Keeps a processor's message for as long as a later one of its aggregate could overtake it. */
+  private withoutStoring({ cause, reason }: Step, history: History): Step {
+    const reject = (why: RejectedError['reason']): Step => ({
+      action: 'reject',
+      cause,
+      reason: why,
+      outcome: why,
+    });
+    if (reason === 'poison' || reason === 'mismatch') return reject(reason);
+    if (reason === 'crashed' || (reason === 'failed' && history.inPlace)) return reject('exhausted');
+    if (reason === 'failed') return retryInPlace(history, cause);
+    history.holds++;
+    if (cause?.kind === 'early' && history.holds >= this.attempts) return reject('early');
+    return { action: 'wait', cause, pauseMs: doublingMs(history.holds, 30_000) };
+  }
 
   /** Decides about a message that cannot be handled now. */
-  protected abstract setAside(last: Step, history: History, result: Result, now: number): Step;
-}
-
-/** Without `retryForMs`, a message is retried in memory, and then moved to the parking queue. */
-export class Parking extends Policy {
-  constructor(
-    private readonly attempts: number,
-    private readonly earlyWaitMs: number,
-  ) {
-    super();
-  }
-
-  protected outageExcuses(step: Step): boolean {
-    return step.reason === 'failed';
-  }
-
-  protected setAside(last: Step, history: History, result: Result, now: number): Step {
-    switch (result.kind) {
-      case 'counted':
-      case 'handled': {
-        const { attempts = 0, firstFailedAt } = result;
-        const cause = last.cause && { ...last.cause, attempts, firstFailedAt };
-        if (last.reason === 'poison') return { action: 'park', cause, reason: 'poison' };
-        if (result.kind === 'handled') return { action: 'acknowledge', outcome: 'duplicate' };
-        if (attempts >= this.attempts) return { action: 'park', cause, reason: 'exhausted' };
-        return { action: 'wait', cause, pauseMs: doublingMs(attempts, 30_000), outcome: 'retry' };
-      }
-      case 'early':
-        history.earlySince ??= now;
-        if (now - history.earlySince < this.earlyWaitMs) return { action: 'wait', pauseMs: 100 };
-        return { action: 'park', cause: result, reason: 'early' };
-      case 'contended':
-        return { action: 'wait', pauseMs: 5000 };
-      case 'mismatch':
-        return { action: 'park', cause: result, reason: 'mismatch' };
-      case 'invalid':
-        return { action: 'park', cause: result, reason: 'poison' };
-      case 'crashed':
-        return { action: 'park', cause: result, reason: 'exhausted' };
-      case 'unparkable':
-        return repeat(last, doublingMs(++history.outages, 5000), 'parking');
-      case 'parked':
-      case 'rejected':
-        return { action: 'acknowledge', cause: last.cause, outcome: last.reason as RejectedError['reason'] };
-      default:
-        throw new Error(`the result ${result.kind} needs retryForMs`);
-    }
-  }
-}
-
-/**
- * With `retryForMs`, a message is stored, and inbox_deferred.sql decides when it is retried or stops.
- *
- * @internal The published declarations omit this class, because a public type of options has the same name.
- */
-export class Deferring extends Policy {
-  protected outageExcuses(step: Step): boolean {
-    return step.cause?.kind === 'lost';
-  }
-
-  protected setAside(last: Step, history: History, result: Result): Step {
+  private setAside(last: Step, history: History, result: Result): Step {
     const { cause, reason } = last;
     switch (result.kind) {
       case 'behind':
         return { action: 'store' };
+      case 'worn':
+        return { action: 'store', reason: 'redelivered' };
       case 'early':
       case 'mismatch':
       case 'crashed':
@@ -195,9 +167,13 @@ export class Deferring extends Policy {
       case 'stopped':
         return { action: 'acknowledge', cause, outcome: 'stopped' };
       default:
-        throw new Error(`the result ${result.kind} cannot occur with retryForMs`);
+        throw new Error(`the policy has no rule for the result ${result.kind}`);
     }
   }
+}
+
+function retryInPlace({ failures }: History, cause?: Result): Step {
+  return { action: 'wait', cause, pauseMs: doublingMs(failures, 30_000), outcome: 'retry' };
 }
 
 function repeat({ action, cause, reason }: Step, pauseMs: number, problem?: Step['problem']): Step {

@@ -2,7 +2,7 @@
 
 import { isMissingInbox } from '../database/errors';
 import { describe, sqlstate, stackOf } from '../model/errors';
-import type { AnyOutcome, Settings } from '../model/options';
+import type { AnyOutcome, AttemptOptions } from '../model/options';
 import { callApplication, type Level, Log } from '../telemetry/log';
 import { type CounterName, Metrics } from '../telemetry/metrics';
 import type { HasHealth, Health } from '../telemetry/status';
@@ -17,8 +17,6 @@ const FULL =
 const RESULT_COUNTERS: Partial<Record<Kind, CounterName>> = {
   early: 'early',
   mismatch: 'mismatches',
-  parked: 'parked',
-  rejected: 'parked',
 };
 
 const OUTCOME_COUNTERS: Partial<Record<AnyOutcome, CounterName>> = {
@@ -39,13 +37,13 @@ type Line = [level: Level, text: string, error?: unknown];
 export class Reporter extends Log implements HasHealth {
   readonly metrics?: Metrics;
   health?: Health;
-  /** The jobs that have each of these problems. */
-  private readonly stuck = { parking: new Set<Job>(), full: new Set<Job>() };
+  /** The jobs that wait for room among the deferred messages. */
+  private readonly full = new Set<Job>();
   private fullLoggedUntil = 0;
 
   constructor(
     consumer: string,
-    private readonly options: Settings,
+    private readonly options: AttemptOptions,
   ) {
     super(options);
     this.metrics = Metrics.create(consumer, options.queue ?? '');
@@ -65,21 +63,20 @@ export class Reporter extends Log implements HasHealth {
     );
   }
 
-  /** Any job can show that an outage has ended. The other problems last until their own jobs continue. */
+  /** Any job can show that an outage has ended. A lack of room lasts until its own jobs continue. */
   private updateStatus(job: Job, health: Health): void {
     const { problem } = job.step;
     if (problem) health.set(problem, problem === 'full' ? FULL : (job.result.text ?? ''));
     if (problem === 'database') return;
     health.clear('database');
-    for (const name of ['parking', 'full'] as const) {
-      const jobs = this.stuck[name];
-      if (problem === name) jobs.add(job);
-      else if (jobs.delete(job) && jobs.size === 0) health.clear(name);
-    }
+    if (problem === 'full') this.full.add(job);
+    else if (this.full.delete(job) && this.full.size === 0) health.clear('full');
   }
 
   /** A failure is logged when it has been stored, together with what has become of the message. */
-  private lineAbout({ message, result, step: { cause, outcome } }: Job): Line | undefined {
+  private lineAbout({ message, result, step: { action, cause, outcome } }: Job): Line | undefined {
+    if (outcome === 'retry' && result === cause)
+      return ['warn', `failed, retrying: ${result.text}`, result.error];
     switch (result.kind) {
       case 'process':
       case 'duplicate':
@@ -99,25 +96,26 @@ export class Reporter extends Log implements HasHealth {
       case 'locked':
       case 'contended':
         return ['warn', `waiting for a lock: ${result.text}`];
-      case 'unparkable':
-        return ['warn', `cannot park the message, retrying: ${result.text}`];
-      case 'counted':
-        return ['warn', `failure ${result.attempts}: ${cause?.text}`, cause?.error];
+      case 'worn':
+        return ['warn', 'delivered many times, so it is deferred before the broker drops it'];
+      case 'unattended': {
+        const why = cause?.text ?? 'earlier messages of this aggregate are deferred';
+        const text = `kept in this process, because runDue has not been called: ${why}`;
+        return action === 'wait' ? ['warn', text, cause?.error] : undefined;
+      }
       case 'retrying':
       case 'blocked':
         return cause
           ? ['warn', `${cause.kind}, deferred: ${cause.text}`, cause.error]
           : ['debug', 'deferred'];
       case 'stopped': {
-        const why = cause?.text ?? 'it cannot be handled';
+        const why = cause?.text ?? 'that command shows the reason';
         return [
           'error',
           `stopped until an operator acts, see \`postrider inbox list\`: ${why}`,
           cause?.error,
         ];
       }
-      case 'parked':
-        return ['error', `${outcome}, parked: ${cause?.text}`];
       case 'full': {
         // A consumer at its limit reaches it again with almost every message.
         const isNew = performance.now() >= this.fullLoggedUntil;

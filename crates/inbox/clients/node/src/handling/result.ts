@@ -15,14 +15,14 @@ export type Kind =
   | 'suspect' // A process died while this handler and others were running.
   | 'crashed' // Crashes have used up the attempts.
   | 'contended' // Another transaction holds the message or its aggregate.
+  | 'worn' // The message has used up many of its deliveries.
   // An attempt was rolled back.
   | 'failed'
   | 'poison' // The handler threw `PoisonError` or ended the transaction.
   | 'conflict' // A serialization failure or a deadlock occurred.
   | 'lost' // The handler lost its connection.
   | 'interrupted' // A shutdown has ended a retry.
-  // The step `store` has ended. It can also find that the message is a duplicate, stale or invalid.
-  | 'counted' // The inbox has counted the failure.
+  // The step `store` has ended.
   | 'handled' // The message is completed, so there is nothing to store.
   | 'retrying' // This and the next two are the states of a deferred message.
   | 'blocked'
@@ -30,10 +30,7 @@ export type Kind =
   | 'hold' // Nothing was stored, because the aggregate is catching up.
   | 'full' // The deferred messages are at their limit.
   | 'locked' // Another transaction has locked the aggregate.
-  // The step `park` has ended.
-  | 'parked'
-  | 'rejected' // A processor leaves the parking to its caller.
-  | 'unparkable'
+  | 'unattended' // Nothing was stored, because nothing would retry it.
   // An attempt or a step could not use the database.
   | 'outage'
   | 'crowded'; // There was no free connection, although the database is answering other transactions.
@@ -43,9 +40,6 @@ export interface Result {
   /** The description that is logged, and stored with the message. */
   readonly text?: string;
   readonly error?: unknown;
-  /** The failures that the inbox has counted. */
-  readonly attempts?: number;
-  readonly firstFailedAt?: Date;
 }
 
 const REJECTIONS: Partial<Record<Kind, typeof RejectedError>> = {
@@ -55,23 +49,11 @@ const REJECTIONS: Partial<Record<Kind, typeof RejectedError>> = {
   poison: PoisonError,
 };
 
-/** The error for a message that is parked because of this result. A handler's own `PoisonError` is passed on. */
-export function asRejection({
-  kind,
-  text,
-  error,
-  attempts = 0,
-  firstFailedAt = new Date(),
-}: Result): RejectedError {
+/** The error for a message that is rejected because of this result. A handler's own `PoisonError` is passed on. */
+export function asRejection({ kind, text, error }: Result, attempts: number): RejectedError {
   const isOwn = kind === 'poison' && error instanceof PoisonError && text === describe(error);
   // The handler's error may be frozen.
-  if (
-    isOwn &&
-    Reflect.set(error, 'attempts', attempts) &&
-    Reflect.set(error, 'firstFailedAt', firstFailedAt)
-  ) {
-    return error;
-  }
+  if (isOwn && Reflect.set(error, 'attempts', attempts)) return error;
   const rejection = new (REJECTIONS[kind] ?? RejectedError)(text, { cause: error });
-  return Object.assign(rejection, { attempts, firstFailedAt });
+  return Object.assign(rejection, { attempts });
 }

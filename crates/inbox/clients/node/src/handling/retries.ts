@@ -6,7 +6,6 @@ import { untraced } from '../telemetry/tracing';
 import { CrowdedError } from '../watchdog/watch';
 import type { Handler } from './attempt';
 import { backoffMs } from './backoff';
-import type { Deferrals } from './deferrals';
 import type { Job } from './job';
 import { describeOutage } from './reporter';
 import type { Runner } from './runner';
@@ -17,10 +16,7 @@ export class Retries<T> {
   /** How many calls of `inbox_take` in a row have failed. */
   private failures = 0;
 
-  constructor(
-    private readonly runner: Runner<T>,
-    private readonly deferrals: Deferrals<T>,
-  ) {}
+  constructor(private readonly runner: Runner<T>) {}
 
   /** Runs the retries that are due, one after another, and returns their number. `onTaken` precedes each. */
   async runDue(handler: Handler<T>, signal?: AbortSignal, onTaken?: () => void): Promise<number> {
@@ -74,7 +70,7 @@ export class Retries<T> {
 
   private async take(alone: boolean): Promise<Job | string> {
     try {
-      const result = await untraced(() => this.deferrals.take(alone));
+      const result = await untraced(() => this.runner.deferrals.take(alone));
       this.failures = 0;
       this.runner.reporter.health?.clear('polling');
       return result;

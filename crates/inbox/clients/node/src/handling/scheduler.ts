@@ -10,9 +10,12 @@ export interface SchedulerOptions {
   batchSize?: number;
   /** How long a message waits for its batch to fill. Default: 10. */
   batchWaitMs?: number;
-  /** How many unacknowledged messages RabbitMQ may deliver. Default: 1, or more for other options. */
+  /** How many unacknowledged messages RabbitMQ may deliver. Default: 64. */
   prefetch?: number;
 }
+
+/** It depends on no other option, because a change of the prefetch can reorder a quorum queue. */
+const PREFETCH = 64;
 
 /** After this time, a running attempt is assumed to have got past the problem of the previous one. */
 const SLOW_ATTEMPT_MS = 1000;
@@ -33,13 +36,12 @@ export class Scheduler<J extends Job> {
   private outages = 0;
   private pausedUntil = 0;
 
-  constructor(options: SchedulerOptions & { retryForMs?: number }) {
-    const { workers = 1, batchSize = 1, batchWaitMs = 10, prefetch, retryForMs } = options;
+  constructor(options: SchedulerOptions) {
+    const { workers = 1, batchSize = 1, batchWaitMs = 10, prefetch } = options;
     if (!(workers >= 1 && batchSize >= 1 && batchWaitMs >= 0 && batchWaitMs <= 3_600_000)) {
       throw new TypeError('workers and batchSize must be at least 1, and batchWaitMs between 0 and an hour');
     }
-    const enough = Math.min(65535, Math.ceil(workers * Math.max(8, 2 * batchSize)));
-    this.prefetch = prefetch ?? Math.max(workers * batchSize === 1 ? 1 : enough, retryForMs ? 32 : 1);
+    this.prefetch = prefetch ?? PREFETCH;
     [this.workers, this.batchSize, this.batchWaitMs] = [workers, batchSize, batchWaitMs];
   }
 
@@ -139,11 +141,8 @@ export class Scheduler<J extends Job> {
     for (const job of jobs) [job.running, job.received] = [false, -Infinity];
     const first = jobs[0] as J;
     if (this.full || isFull(first)) this.full = [...this.jobs].some(isFull);
-    if (first.step.problem === 'database') {
-      if (this.outages === 0) this.pause();
-    } else if (first.result.kind !== 'parked' && first.result.kind !== 'unparkable') {
-      this.outages = 0; // Parking says nothing about the database.
-    }
+    if (first.step.problem !== 'database') this.outages = 0;
+    else if (this.outages === 0) this.pause();
     const settled = jobs.filter((job) => job.done && this.jobs.delete(job));
     if (!first.returned) return settled;
     this.dropReturnedJobs();

@@ -1,6 +1,6 @@
 import { inspect } from 'node:util';
 
-/** The message was not handled. Park or dead-letter it instead of acknowledging it. */
+/** The message was not handled. Dead-letter it instead of acknowledging it. */
 export class RejectedError extends Error {
   override readonly name = this.constructor.name;
   readonly reason: 'exhausted' | 'mismatch' | 'early' | 'poison' = 'exhausted';

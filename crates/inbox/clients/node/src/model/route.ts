@@ -11,16 +11,6 @@ interface Route {
   routingKey: string;
 }
 
-/** The headers from which the route of a parked message is restored. */
-export function routeHeaders(message: Delivered, queue: string): Record<string, string | undefined> {
-  return {
-    inbox_parked_queue: queue,
-    inbox_parked_message_id: message.id,
-    inbox_parked_exchange: message.exchange,
-    inbox_parked_routing_key: message.routingKey,
-  };
-}
-
 export function withOriginalRoute(message: Delivered): Delivered {
   if (message.exchange) return message;
   const { headers } = message;

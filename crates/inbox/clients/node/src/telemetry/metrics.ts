@@ -11,7 +11,6 @@ const COUNTERS = {
   early: 'Claims that came before a predecessor. One message can count several times.',
   stale: 'Deliveries whose sequence number was already passed.',
   retries: 'Failures that are followed by another attempt.',
-  parked: 'Messages parked.',
   deferred: 'Messages stored as deferred.',
   stopped: 'Times that a deferred message was stopped.',
   unique_violations: 'Handler failures on a unique constraint, often a duplicate under another id.',

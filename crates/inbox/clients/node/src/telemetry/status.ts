@@ -8,8 +8,7 @@ export class Status {
   /** Whether the loop is subscribed and able to handle messages. */
   readonly ready: boolean = false;
   /** Why it is not ready. */
-  readonly reason: 'starting' | 'broker' | 'database' | 'parking' | 'full' | 'stopped' | undefined =
-    'starting';
+  readonly reason: 'starting' | 'broker' | 'database' | 'full' | 'stopped' | undefined = 'starting';
   /** The server's message, or an empty string. */
   readonly detail: string = '';
 }
@@ -18,16 +17,7 @@ export class Status {
  * The first of these that applies is reported. Two others are reported as `database`: `polling` is an error while
  * looking for retries, and `silence` means that the watchdog has found a transaction overdue.
  */
-const PROBLEMS = [
-  'stopped',
-  'database',
-  'polling',
-  'silence',
-  'broker',
-  'parking',
-  'full',
-  'starting',
-] as const;
+const PROBLEMS = ['stopped', 'database', 'polling', 'silence', 'broker', 'full', 'starting'] as const;
 
 export type Problem = (typeof PROBLEMS)[number];
 
@@ -79,7 +69,7 @@ export class Health {
     if (reason !== 'database') this.unableSince = undefined;
     const current: Status = { ready: !first, reason, detail: (first && this.problems.get(first)) ?? '' };
     Object.assign(this.status, current);
-    this.metrics?.setConnected(current.ready || reason === 'parking' || reason === 'full');
+    this.metrics?.setConnected(current.ready || reason === 'full');
     if (reason === 'database' || reason === 'broker') {
       this.hadOutage = true;
     } else if (this.hadOutage && current.ready) {

@@ -43,10 +43,6 @@ export interface Peers {
   redeliveredAgoMs: number;
   /** Whether the queue has partitions, which have no delivery limit. */
   partitions: boolean;
-  /** Whether the loops have `retryForMs`. */
-  defers: boolean;
-  /** Whether RabbitMQ shows no consumer besides this loop. */
-  alone: boolean;
 }
 
 /**
@@ -91,22 +87,13 @@ export function isOverdue(unableMs: number, deadlineMs: number, holds: boolean):
 
 /** Whether a loop that has been unable to work for so long gives up its subscription. */
 export function mustResign(unableMs: number, deadlineMs: number, holds: boolean, peers: Peers): boolean {
-  const { joinedAgoMs, redeliveredAgoMs, partitions, defers, alone } = peers;
+  const { joinedAgoMs, redeliveredAgoMs, partitions } = peers;
   // A message that arrives this late was probably given up in the same outage, by this loop or another.
-  // With `retryForMs`, that does not apply to a standby that was about to leave.
-  const lateMs = deadlineMs + (defers ? HEAD_START_MS / 2 : 0);
+  // That does not apply to a standby that was about to leave.
+  const lateMs = deadlineMs + HEAD_START_MS / 2;
   const wasPassedOn = unableMs - redeliveredAgoMs >= lateMs && redeliveredAgoMs <= joinedAgoMs;
   // An idle loop that has subscribed during the outage is there because nobody else was.
-  const isLast = joinedAgoMs < unableMs || (alone && !defers);
+  const isLast = joinedAgoMs < unableMs;
   const mustStay = holds ? wasPassedOn && !partitions : isLast;
   return isOverdue(Math.min(unableMs, joinedAgoMs), deadlineMs, holds) && !mustStay;
-}
-
-/**
- * Whether a loop that has left, and still cannot work, returns to a queue that has no consumer.
- *
- * It would then keep its messages, and so block a standby that recovers first. Only partitions move on.
- */
-export function mayReturn(defers: boolean, partitions: boolean): boolean {
-  return !defers || partitions;
 }
