@@ -62,7 +62,6 @@ if __name__ == "__main__":
         queue="orders",
         database_url=environ["DATABASE_URL"],
         amqp_url=environ["AMQP_URL"],
-        retry_for=timedelta(days=3),
         status=status,
         stop=stop,
     )

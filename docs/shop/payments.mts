@@ -63,7 +63,6 @@ await consume('payments', handle, {
   queue: 'payments',
   databaseUrl: DATABASE_URL,
   amqpUrl: AMQP_URL,
-  retryForMs: 3 * 24 * 3600 * 1000,
   status,
   signal: stop.signal,
 });
