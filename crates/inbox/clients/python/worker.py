@@ -3,7 +3,7 @@
 
 DATABASE_URL=postgres://… AMQP_URL=amqp://… python3 worker.py QUEUE
 
-A message that fails is retried for three days. If ATTEMPTS is set, it is parked after that many failures.
+A message that fails is retried for three days.
 """
 
 import logging
@@ -11,7 +11,6 @@ import os
 import signal
 import sys
 import threading
-from datetime import timedelta
 
 import psycopg
 
@@ -29,16 +28,12 @@ log.setLevel(logging.DEBUG)
 stop = threading.Event()
 signal.signal(signal.SIGTERM, lambda *_: stop.set())
 
-parks = "ATTEMPTS" in os.environ
-
 postrider.consume(
     "report-worker",
     work,
     queue=sys.argv[1],
     database_url=os.environ["DATABASE_URL"],
     amqp_url=os.environ["AMQP_URL"],
-    limits=postrider.Limits(attempts=int(os.environ["ATTEMPTS"])) if parks else None,
-    retry_for=None if parks else timedelta(days=3),
-    workers=1 if parks else 8,  # More than the failures per second multiplied by the handler's timeout.
+    workers=8,  # More than the failures per second multiplied by the handler's timeout.
     stop=stop,
 )

@@ -1,8 +1,8 @@
 """The blocking consumer loop.
 
-A message is acknowledged only after it was committed, stored or parked, and is never requeued. After a
-subscription has ended, the loop subscribes again only when it can work. An outage of the database or the
-parking queue therefore costs at most one delivery, however long it lasts.
+A message is acknowledged only after it was committed or stored, and is never requeued. After a
+subscription has ended, the loop subscribes again only when it can work. An outage of the database
+therefore costs at most one delivery, however long it lasts.
 """
 
 import inspect
@@ -45,20 +45,20 @@ def consume(
 ) -> None:
     """Handles each message of `queue` once, and each aggregate in order, until `stop` is set.
 
-    With `retry_for`, a message that fails is stored in the database and retried for that long, and later
-    messages of its aggregate are stored behind it. Without it, a message that cannot be handled goes to the
-    queue `<queue>.parked`. Up to `batch_size` messages that arrive within `batch_wait` seconds share a
-    transaction. `status` shows whether the loop is consuming. The first worker is this thread.
+    A message that fails is stored in the database and retried for `retry_for`, which defaults to three days.
+    Later messages of its aggregate are stored behind it. Up to `batch_size` messages that arrive within
+    `batch_wait` seconds share a transaction. `status` shows whether the loop is consuming.
+    The first worker is this thread.
 
     With `partitions`, the loop subscribes to `<queue>.0` and the following queues, and shares them with its
-    replicas. That requires `retry_for`.
+    replicas.
     """
     if inspect.iscoroutinefunction(handler):
         raise TypeError("the handler is asynchronous: use postrider.aio.consume")
     stop = stop or threading.Event()
-    new_scheduler = partial(Scheduler, workers, batch_size, batch_wait, prefetch, retry_for is not None)
+    new_scheduler = partial(Scheduler, workers, batch_size, batch_wait, prefetch)
     source = Queue(
-        amqp_url, queue, new_scheduler().prefetch, Partitions(queue, partitions, retry_for is not None)
+        amqp_url, queue, new_scheduler().prefetch, Partitions(queue, partitions)
     )
     outage = Outage(f"cannot consume from {queue}")
     processor = Processor(
@@ -71,11 +71,11 @@ def consume(
         retry_for=retry_for,
         queue=queue,
     )
-    processor._runner.attempt.concurrent |= workers > 1
+    processor._runner.serve_loop(workers)
     with (
         processor._runner.reporter.consuming(status),
         closing(processor),
-        _retry_workers(processor, handler, workers if retry_for else 0),
+        _retry_workers(processor, handler, workers),
     ):
         while not processor._runtime.is_stopping():
             try:
@@ -129,7 +129,6 @@ class _Workers:
     ) -> None:
         self._processor = processor
         self._handler = handler
-        self._queue = queue
         self._scheduler = scheduler
         self._runtime = processor._runtime
         self._changed = threading.Condition()
@@ -180,14 +179,11 @@ class _Workers:
 
     def _handle(self, jobs: list[Job]) -> None:
         try:
-            self._processor._advance(jobs, self._handler, self._park)
+            self._processor._advance(jobs, self._handler)
         except BaseException as error:
             self._intake.fatal = error  # No other worker may take the jobs that are given back.
         with self._changed:
             self._intake.give_back(jobs)
-
-    async def _park(self, job: Job) -> None:
-        self._queue.park(job, self._processor.inbox.consumer)
 
     def _take(self) -> list[Job] | Chore | None:
         has_waited, is_caller = False, threading.current_thread() is self._caller

@@ -4,7 +4,7 @@ import copy
 import re
 from asyncio import CancelledError
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import KW_ONLY, dataclass, field
 from datetime import datetime, timezone
 from typing import Any, Literal
 
@@ -84,7 +84,7 @@ class Inbox:
     start_at_one: bool = False
 
     def __post_init__(self) -> None:
-        # The database would raise the same error as for a bad message id, and every message would be parked.
+        # The database would raise the same error as for a bad message id, and every message would stop.
         if not 1 <= len(self.consumer.encode()) <= 255 or len(self.source.encode()) > 255:
             raise ValueError("the consumer name must have 1 to 255 bytes, and the source at most 255")
 
@@ -95,22 +95,21 @@ def as_inbox(inbox: Inbox | str) -> Inbox:
 
 @dataclass(frozen=True)
 class Limits:
-    """When to give up on a message. Times are in seconds."""
+    """The limits of a consumer's attempts. Times are in seconds."""
 
-    #: How often the handler may fail. Outages do not count.
+    #: How often one worker tries a message that has no aggregate, before later messages may overtake it.
     attempts: int = 8
-    #: How long a message waits for a missing predecessor.
-    early_wait: float = 5
+    _: KW_ONLY
     #: The time limit of each SQL statement, or 0 for none.
     statement_timeout: float = 30
 
     def __post_init__(self) -> None:
-        if self.attempts < 1 or self.early_wait < 0 or not 0 <= self.statement_timeout < 2**31 / 1000:
+        if self.attempts < 1 or not 0 <= self.statement_timeout < 2**31 / 1000:
             raise ValueError(f"attempts must be at least 1, and times between 0 and 24 days: {self}")
 
 
 class RejectedError(Exception):
-    """The message was not handled. Park or dead-letter it instead of acknowledging it."""
+    """The message was not handled. Dead-letter it instead of acknowledging it."""
 
     reason = "exhausted"
 

@@ -20,10 +20,9 @@ from ._database.adapters import (
     require_database,
 )
 from ._forks import PerProcess
-from ._handling.deferrals import Deferrals
 from ._handling.job import Job
 from ._handling.retries import Retries
-from ._handling.runner import Park, Runner
+from ._handling.runner import Runner
 from ._handling.transaction import AnyHandler
 from ._model import Inbox, Limits, Message, OnOutcome, Outcome, as_inbox
 from ._route import with_original_route
@@ -43,8 +42,11 @@ _HEARTBEAT_WAIT = 1
 class Processor:
     """Handles one message at a time, on its own connection or in the transactions of `database`.
 
-    With `retry_for`, a message that fails is stored, and `run_due` retries it. `queue` says whose retries
-    those are, and defaults to the inbox's source.
+    A message that fails is stored, and `run_due` retries it for `retry_for`, which defaults to three days.
+    `queue` says whose retries those are, and defaults to the inbox's source.
+
+    Nothing is stored until `run_due` has been called, unless `retry_for` is given. Until then, `process`
+    retries a failed message itself, and raises `RejectedError` for one that cannot be handled.
 
     Once `stop` is set, `process` raises `InterruptedError` instead of waiting for a retry.
     """
@@ -81,15 +83,14 @@ class Processor:
     def process(self, message: Message, handler: Handler) -> Outcome:
         """Returns when the message may be acknowledged, or raises `RejectedError`.
 
-        Waits for as long as the database is unusable, because a requeue would use up a delivery. With
-        `retry_for`, it returns "deferred" instead of raising or waiting for a retry.
+        Waits for as long as the database is unusable, because a requeue would use up a delivery.
         """
         job = Job(with_original_route(message))
         with self._state.get().lock:
             while True:
                 self._advance([job], handler)
                 if job.done:
-                    _complete(self._runner.startup.warn_of_stranded())
+                    _complete(self._runner.warn_of_stranded())
                     return job.verdict()
                 if self._stop.wait(job.due - time.monotonic()):
                     self._abandon([job])
@@ -103,7 +104,7 @@ class Processor:
         """
         count = _complete(self._retries.run_due(_as_async(handler)))
         if self._retries.database_works:
-            _complete(self._runner.startup.warn_of_stranded())
+            _complete(self._runner.warn_of_stranded())
         return count
 
     def check(self) -> None:
@@ -129,12 +130,10 @@ class Processor:
 
     @property
     def _retries(self) -> Retries:
-        if not (retries := self._state.get().retries):
-            raise RuntimeError("this processor has no retries to run: create it with retry_for")
-        return retries
+        return self._state.get().retries
 
-    def _advance(self, jobs: list[Job], handler: Handler, park: Park | None = None) -> None:
-        _complete(self._runner.advance(jobs, _as_async(handler), park))
+    def _advance(self, jobs: list[Job], handler: Handler) -> None:
+        _complete(self._runner.advance(jobs, _as_async(handler)))
 
     def _work_on_retries(self, handler: Handler) -> None:
         _complete(self._retries.work(_as_async(handler)))
@@ -150,7 +149,7 @@ class _State:
         self.database = database
         self.runtime = runtime
         self.runner = runner
-        self.retries = Retries(runner, runner.store) if isinstance(runner.store, Deferrals) else None
+        self.retries = Retries(runner)
         self.lock = threading.Lock()
         if isinstance(database, Pool):
             # The watchdog outlives a processor that is dropped, and would keep its connections open.

@@ -11,16 +11,6 @@ from ._model import Message, changed
 _Route = tuple[str, str]
 
 
-def route_headers(message: Message, queue: str) -> dict[str, str]:
-    """The headers from which the route of a parked message is restored."""
-    return {
-        "inbox_parked_queue": queue,
-        "inbox_parked_message_id": message.id,
-        "inbox_parked_exchange": message.exchange,
-        "inbox_parked_routing_key": message.routing_key,
-    }
-
-
 def with_original_route(message: Message) -> Message:
     if message.exchange:
         return message

@@ -131,10 +131,10 @@ def new_job(event: Event | Message) -> Job:
 def outcome(job: Job, raised: list[BaseException]) -> Outcome:
     """The outcome of the job's only attempt. `raised` has the handler's own error, if there was one."""
     result = job.result
-    if raised and result.kind != "handled":
+    if raised:
         raise raised[0]
     if job.done:
         return job.verdict()
     if result.kind == "outage" and errors.sqlstate(result.error) in ("3F000", "42883"):
         raise RuntimeError("this database has no inbox: call install() first") from result.error
-    raise result.error or job.step.cause.error or result.as_rejection()
+    raise result.error or job.step.cause.error or job.step.cause.as_rejection()

@@ -40,7 +40,6 @@ OPTIONS: dict[str, Any] = {
     "batch_wait": int(environ["BATCH_WAIT_MS"]) / 1000,
     "limits": postrider.Limits(
         attempts=3,
-        early_wait=int(environ["EARLY_WAIT_MS"]) / 1000,
         statement_timeout=int(environ.get("STATEMENT_TIMEOUT_MS", 0)) / 1000 or 30,
     ),
     "partitions": int(environ.get("PARTITIONS", 0)) or None,

@@ -2,7 +2,6 @@
 
 import signal
 import threading
-from datetime import timedelta
 from os import environ
 from typing import Any
 
@@ -46,7 +45,6 @@ postrider.consume(
     queue="reports",
     amqp_url=environ["AMQP_URL"],
     database=postrider.django.Database(),
-    retry_for=timedelta(days=3),
     workers=8,
     stop=stop,
 )

@@ -40,7 +40,7 @@ class Subject(ExitStack):
         self.processor = self.api.Processor(
             self.consumer,
             None if database else url,
-            Limits(statement_timeout=timeout),
+            Limits(attempts=1, statement_timeout=timeout),
             database=database,
             on_outcome=lambda *_: self.on_outcome(),
             retry_for=timedelta(days=1),

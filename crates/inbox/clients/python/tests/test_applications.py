@@ -91,7 +91,7 @@ class Applications(unittest.TestCase):
             with closing(postrider.Processor("c", url, postrider.Limits(attempts=1))) as processor:
                 self.assertRaises(postrider.RejectedError, processor.process, message(), fail)
             seen = str(database.execute("select distinct query from seen").fetchall())
-        for function in ("emit", "inbox_defer", "inbox_settle", "inbox_fail", "inbox_record_failure"):
+        for function in ("emit", "inbox_defer", "inbox_settle", "inbox_fail"):
             self.assertIn(f"postrider.{function}(", seen)
         self.assertNotRegex(seen, f"secret|{b64encode(b'secret').decode()}")
 
@@ -139,10 +139,11 @@ class Applications(unittest.TestCase):
             pass
 
         handler = partial(throw, Shutdown())
-        with closing(postrider.Processor(str(uuid4()), URL, postrider.Limits(attempts=2))) as processor:
+        with closing(postrider.Processor(str(uuid4()), URL)) as processor:
             self.assertRaises(Shutdown, processor.process, postrider.Message("E-1", b""), handler)
             again = postrider.Message("E-1", b"", redelivered=True)
-            self.assertRaises(Shutdown, processor.process, again, handler)
+            for _ in range(2):
+                self.assertRaises(Shutdown, processor.process, again, handler)
             self.assertRaises(postrider.RejectedError, processor.process, again, handler)
 
     def test_looking_for_retries_makes_no_spans(self) -> None:

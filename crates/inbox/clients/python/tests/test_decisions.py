@@ -3,7 +3,6 @@
 import json
 import logging
 import unittest
-from datetime import timedelta
 from pathlib import Path
 from typing import Any
 from uuid import uuid4
@@ -21,7 +20,7 @@ CASES = json.loads((Path(__file__).resolve().parents[3] / "tests/decisions.json"
 
 def result_of(kind: Kind, case: dict[str, Any]) -> Result:
     error = psycopg.errors.lookup(case.get("sqlstate", "P0001"))()
-    return Result(kind, "out of stock", error, case.get("attempts", 0))
+    return Result(kind, "out of stock", error)
 
 
 class Decisions(unittest.TestCase):
@@ -38,23 +37,24 @@ class Decisions(unittest.TestCase):
             outcomes.append(outcome)
             raise RuntimeError("an error of the callback must change nothing")
 
-        consumer, retry_for = str(uuid4()), None if mode == "parking" else timedelta(days=1)
-        processor = Processor(consumer, "", Limits(attempts=12), on_outcome=on_outcome, retry_for=retry_for)
+        consumer = str(uuid4())
+        processor = Processor(consumer, "", Limits(attempts=12), on_outcome=on_outcome)
         runner, metrics = processor._runner, metrics_of(consumer, "")
         assert metrics, "the test needs OpenTelemetry"
         status = runner.reporter.status
         taken = Taken(1, case.get("retry", 1), "", None, None) if mode == "retry" else None
-        job = Job(Message("E-1", b""), taken=taken)
+        headers = {} if case.get("in_place") else {"aggregate_type": "order", "aggregate_id": "1"}
+        job = Job(Message("E-1", b"", headers=headers), taken=taken)
         with runner.reporter.consuming(None), self.assertLogs("postrider", "DEBUG") as logs:
             status._clear(SUBSCRIPTION)
             for kind in case["history"] * case.get("times", 1):
-                runner.decide(job, result_of(kind, case), 0)
+                runner.decide(job, result_of(kind, case))
             outcomes.clear()
             logs.records.clear()
             logging.getLogger("postrider").debug("assertLogs needs at least one record")
             before = {name: metrics._values[name] for name in _COUNTERS}
 
-            runner.decide(job, result_of(case["result"], case), case.get("elapsed_ms", 0) / 1000)
+            runner.decide(job, result_of(case["result"], case))
             self.assertEqual(metrics.value("connected"), int(status.reason != "database"))
             counted = [name for name in before for _ in range(metrics._values[name] - before[name])]
             observed = {

@@ -169,9 +169,9 @@ class Blocking(unittest.IsolatedAsyncioTestCase):
             self.assertEqual(rows.fetchone(), ("a", "failed", r"RuntimeError: 5 \u20ac"))
             self.assertEqual(rows.fetchone()[:2], (None, "invalid"))
 
-    async def test_a_rejected_first_number_stays_the_baseline_without_the_option(self):
+    async def test_a_rejected_first_number_stays_the_baseline(self):
         processor = self.processor(retry_for=None)
-        self.errors["a"] = RuntimeError()
+        self.errors["a"] = postrider.PoisonError("unknown product")
         with self.assertLogs("postrider") as logs:
             for it in (message("a", 5), message("", 7, "43")):
                 with self.assertRaises(postrider.RejectedError):
@@ -180,8 +180,19 @@ class Blocking(unittest.IsolatedAsyncioTestCase):
         self.assertRegex(logs.output[-1], "WARNING.*old: stale.*not handled.*4.*order/42")
         query = "select last_seq from postrider.inbox_sequence where consumer = %s order by aggregate"
         self.assertEqual(self.sql(query), [(4,), (6,)])
-        with self.assertRaisesRegex(RuntimeError, "retry_for"):
+
+    async def test_nothing_is_deferred_until_something_runs_the_retries(self):
+        processor = self.processor(retry_for=None)
+        self.errors["a"] = RuntimeError()
+        with self.assertLogs("postrider") as logs:
+            processing = asyncio.ensure_future(self.process(processor, message("a")))
+            await until(lambda: self.outcomes.count("a retry") >= 3)
+            self.assertEqual((processing.done(), self.stored("state")), (False, []))
             await self.run_due(processor)
+            self.assertEqual(await processing, "deferred")
+        self.assertIn("run_due has not been called", logs.output[0])
+        self.assertEqual(await self.process(processor, message("b")), "deferred")
+        self.assertEqual(self.stored("state"), [("retrying",), ("blocked",)])
 
     async def test_a_resent_message_has_its_original_route(self):
         headers = {"postrider_exchange": "shop", "postrider_routing_key": "order.placed"}

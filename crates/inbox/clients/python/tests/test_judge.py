@@ -23,14 +23,14 @@ class Judge(unittest.TestCase):
     def test_giving_up_the_subscription(self) -> None:
         for case in TABLE["resign"]:
             times = case.get("joined_ago_s", math.inf), case.get("redelivered_ago_s", math.inf)
-            peers = Peers(*times, *(case.get(fact, False) for fact in ("partitions", "defers", "alone")))
+            peers = Peers(*times, case.get("partitions", False))
             with self.subTest(case["name"]):
                 self.assertEqual(must_resign(case["unable_s"], 35, case["holds"], peers), case["expect"])
 
     def test_returning(self) -> None:
         for case in TABLE["return"]:
             with self.subTest(case["name"]):
-                self.assertEqual(may_return(case["defers"], case["partitions"]), case["expect"])
+                self.assertEqual(may_return(case["partitions"]), case["expect"])
 
     def test_statements(self) -> None:
         self.assertEqual(OBSERVE.replace("%s", "$1").splitlines(), TABLE["observe"])

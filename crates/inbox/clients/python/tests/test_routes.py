@@ -6,13 +6,23 @@ from pathlib import Path
 from typing import Any
 
 from postrider import Message
-from postrider._route import route_headers, with_original_route
+from postrider._route import with_original_route
 
 CASES = json.loads((Path(__file__).resolve().parents[3] / "tests/routes.json").read_text())
 
 
 def receive(headers: dict[str, Any], exchange: str, key: str) -> Message:
     return with_original_route(Message("E-1", b"", headers=headers, exchange=exchange, routing_key=key))
+
+
+def parked_headers(message: Message) -> dict[str, str]:
+    """The headers with which the releases before 0.14 parked a message."""
+    return {
+        "inbox_parked_queue": "reports",
+        "inbox_parked_message_id": message.id,
+        "inbox_parked_exchange": message.exchange,
+        "inbox_parked_routing_key": message.routing_key,
+    }
 
 
 class Routes(unittest.TestCase):
@@ -23,7 +33,7 @@ class Routes(unittest.TestCase):
                 message = receive(headers, *case["delivered"])
                 seen = [message, receive(headers, message.exchange, message.routing_key)]
                 for queue in ("reports", "elsewhere"):
-                    headers = headers | route_headers(message, "reports")
+                    headers = headers | parked_headers(message)
                     message = receive(headers, "", queue)
                     seen.append(message)
                 self.assertEqual([[it.exchange, it.routing_key] for it in seen], [case["expect"]] * 4)

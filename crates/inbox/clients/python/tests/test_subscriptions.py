@@ -49,14 +49,13 @@ class Grouping(unittest.TestCase):
 
 class Partitioning(unittest.TestCase):
     def test_each_partition_has_its_own_rank_and_a_share_of_the_prefetch(self) -> None:
-        partitions = Partitions("billing", 3, defers=True)
+        partitions = Partitions("billing", 3)
         self.assertEqual(list(partitions.subscriptions), ["billing.0", "billing.1", "billing.2"])
         self.assertEqual({it["x-priority"] // 1000 for it in partitions.subscriptions.values()}, {0, 1, 2})
         self.assertEqual([partitions.share_of(it) for it in (1, 32)], [4, 11])
 
     def test_bad_settings_fail_at_once(self) -> None:
-        self.assertRaisesRegex(ValueError, "at least 1", Partitions, "billing", 0, True)
-        self.assertRaisesRegex(ValueError, "requires retry_for", Partitions, "billing", 2, False)
+        self.assertRaisesRegex(ValueError, "at least 1", Partitions, "billing", 0)
 
 
 def delivery(message_id: str, aggregate: str) -> Job:
@@ -91,7 +90,7 @@ class Resubscribing(unittest.TestCase):
         self.assertFalse(self.scheduler.can_subscribe)
         self.slow.running, self.slow.started = True, -math.inf
         self.assertTrue(self.scheduler.can_subscribe)
-        self.slow.step = Step("park", problem="parking")
+        self.slow.step = Step("store", problem="full")
         self.assertFalse(self.scheduler.can_subscribe)
 
 
@@ -101,4 +100,4 @@ class Connecting(unittest.TestCase):
             warnings.simplefilter("error")
             refusing.bind(("127.0.0.1", 0))
             url = f"amqp://127.0.0.1:{refusing.getsockname()[1]}"
-            self.assertRaises(AMQPConnectionError, Queue(url, "q", 1, Partitions("q", None, False)).connect)
+            self.assertRaises(AMQPConnectionError, Queue(url, "q", 1, Partitions("q", None)).connect)

@@ -1,1 +1,1 @@
-"""Receiving, acknowledging and parking messages."""
+"""Receiving and acknowledging messages."""

@@ -27,10 +27,9 @@ class ResignedError(LeftError):
 
 
 class Handover:
-    def __init__(self, deadline: float, partitions: bool, defers: bool) -> None:
+    def __init__(self, deadline: float, partitions: bool) -> None:
         self._deadline = deadline
         self._partitions = partitions
-        self._defers = defers
         self._joined_at = -math.inf
         self._redelivered_at = -math.inf
         #: The last count of the other consumers in this outage.
@@ -62,7 +61,7 @@ class Handover:
             self.note_joined()
         self._others, now = others, time.monotonic()
         times = now - self._joined_at, now - self._redelivered_at
-        peers = Peers(*times, self._partitions, self._defers, alone=others == 0)
+        peers = Peers(*times, self._partitions)
         if must_resign(status._unable_for(), self._deadline, holds(), peers):
             self.note_joined()  # The loop may return at once, if the queue has no other consumer.
             raise ResignedError(f"{LEFT}: {status.detail}")

@@ -13,8 +13,6 @@ from .._watchdog.judge import may_return
 from .handover import Handover, ResignedError
 from .subscription import Queue, Subscription
 
-#: The seconds between two probes of the database in a loop that has nothing else to do.
-_PROBE_INTERVAL = 5
 #: The seconds after which a loop without a subscription looks at its unfinished jobs again.
 _RECHECK = 0.25
 
@@ -22,12 +20,12 @@ Chore = Callable[[], Coroutine[Any, Any, None]]
 
 
 class Intake:
-    """Hands out the work of a loop: messages, and the chores of subscribing and of probing the database.
+    """Hands out the work of a loop: messages, and the chore of subscribing.
 
     Only a free worker asks for work. A loop whose workers all hang therefore does not subscribe again, and
     leaves the queue to other processes.
 
-    The methods must not be called concurrently. Other threads and the chores pass their calls to `post`,
+    The methods must not be called concurrently. Other threads and the chore pass their calls to `post`,
     which ensures that and then wakes a worker.
     """
 
@@ -44,12 +42,10 @@ class Intake:
         self._scheduler = scheduler
         self._outage = outage
         self._post = post
-        self._defers = runner.store.in_order
-        self._handover = Handover(runner.calls.watchdog.deadline, queue.partitions.exist, self._defers)
+        self._handover = Handover(runner.calls.watchdog.deadline, queue.partitions.exist)
         self.subscription: Subscription | None = None
         self._in_chore = False
         self._subscribe_at = 0.0
-        self._probe_at = 0.0
         #: What ends the loop. It keeps the intake from subscribing again.
         self.fatal: BaseException | None = None
 
@@ -58,21 +54,17 @@ class Intake:
         taken = self._scheduler.take()
         if isinstance(taken, list) or self._in_chore or not does_chores:
             return taken
-        if not self.subscription and self._scheduler.can_subscribe:
-            chore, due = self._subscribe, self._subscribe_at
-        elif self.subscription and not self._scheduler.jobs and not self._defers:
-            # With `retry_for`, the search for retries reveals an outage.
-            chore, due = self._probe, self._probe_at
-        else:
-            return taken if self.subscription else min(taken, _RECHECK)
-        if (wait := due - time.monotonic()) > 0:
+        if self.subscription:
+            return taken
+        if not self._scheduler.can_subscribe:
+            return min(taken, _RECHECK)
+        if (wait := self._subscribe_at - time.monotonic()) > 0:
             return min(taken, wait)
         self._in_chore = True
-        return chore
+        return self._subscribe
 
     def give_back(self, jobs: list[Job]) -> None:
         """Ends a turn that `take` began, and acknowledges the jobs that are done."""
-        self._probe_at = time.monotonic() + _PROBE_INTERVAL
         if (settled := self._scheduler.give_back(jobs)) and self.subscription:
             self.subscription.acknowledge(settled)
             self._outage.failures = 0
@@ -91,15 +83,8 @@ class Intake:
         finally:
             self._post(self._end_chore)
 
-    async def _probe(self) -> None:
-        try:
-            await self._runner.probe()
-        finally:
-            self._post(self._end_chore)
-
     def _end_chore(self) -> None:
         self._in_chore = False
-        self._probe_at = time.monotonic() + _PROBE_INTERVAL
 
     def _open(self, if_unattended: bool = False) -> None:
         if self.fatal or self._runner.runtime.is_stopping():
@@ -112,7 +97,6 @@ class Intake:
             status,
             lambda count: self._handover.check(status, lambda: self._scheduler.holds, count),
             if_unattended,
-            self._defers,
         )
 
     def _receive(self, item: Job | Exception) -> None:
@@ -124,7 +108,7 @@ class Intake:
         self.subscription = None
         self._scheduler.end_subscription()
         self._retry_after(item)
-        if isinstance(item, ResignedError) and may_return(self._defers, self._queue.partitions.exist):
+        if isinstance(item, ResignedError) and may_return(self._queue.partitions.exist):
             # Only leaving shows whether the queue has another consumer.
             self._open(if_unattended=True)
 

@@ -16,7 +16,7 @@ _FIX = "set partitions to the number that was given to `postrider queue declare 
 class Partitions:
     """Without a `count`, the queue itself is the only partition."""
 
-    def __init__(self, queue: str, count: int | None, defers: bool) -> None:
+    def __init__(self, queue: str, count: int | None) -> None:
         self._queue = queue
         self._count = count
         self.exist = count is not None
@@ -27,8 +27,6 @@ class Partitions:
             return
         if not isinstance(count, int) or isinstance(count, bool) or count < 1:
             raise ValueError(f"partitions must be an int of at least 1, got {count!r}")
-        if not defers:
-            raise ValueError("partitions requires retry_for: set retry_for=timedelta(days=3), for example")
         # Each replica prefers other partitions. The application may have seeded the global generator.
         chance = random.SystemRandom()
         self.subscriptions = {

@@ -1,6 +1,5 @@
-"""The RabbitMQ side of the consumer loops: receiving, acknowledging and parking."""
+"""The RabbitMQ side of the consumer loops: receiving and acknowledging."""
 
-import copy
 import math
 import re
 import threading
@@ -12,14 +11,13 @@ from dataclasses import dataclass
 from typing import Any
 
 import pika
-from pika.data import encode_value
-from pika.exceptions import AMQPError, ChannelClosedByBroker, UnroutableError
+from pika.exceptions import AMQPError, ChannelClosedByBroker
 from pika.spec import NOT_FOUND, PRECONDITION_FAILED, Basic, BasicProperties
 
 from .._handling import properties as stored_properties
 from .._handling.job import Job
 from .._model import Message, describe
-from .._route import route_headers, with_original_route
+from .._route import with_original_route
 from .._telemetry.log import log
 from .._telemetry.status import SUBSCRIPTION, Status
 from .acknowledgements import LONGEST_WAIT, Acknowledgements
@@ -29,7 +27,7 @@ from .url import brokers
 
 #: One year in milliseconds.
 _NO_TIMEOUT = 365 * 24 * 3600 * 1000
-#: The seconds for subscribing or parking. A queue without a quorum can be silent while heartbeats continue.
+#: The seconds for subscribing. A queue without a quorum can be silent while heartbeats continue.
 _DEADLINE = 35
 #: The seconds after which RabbitMQ no longer counts the consumers that have just left.
 _DEPARTURE = 1
@@ -42,7 +40,7 @@ class Delivery:
 
 
 class Queue:
-    """A queue and its parking queue."""
+    """A queue and the brokers that have it."""
 
     def __init__(self, urls: str | Sequence[str], name: str, prefetch: int, partitions: Partitions) -> None:
         self._brokers = brokers(urls)
@@ -73,35 +71,6 @@ class Queue:
                 self._brokers = brokers[index + 1 :] + brokers[: index + 1]
         return pika.BlockingConnection(brokers[-1])
 
-    def park(self, job: Job, consumer: str) -> None:
-        """Publishes a copy to the parking queue and waits for the confirm.
-
-        It uses a separate connection, so that a refused publish does not requeue the original.
-        """
-        delivery, message, rejection = job.delivery, job.message, job.step.cause.as_rejection()
-        headers = _encodable(delivery.properties.headers or {}) | {
-            "inbox_parked_reason": job.step.reason,
-            "inbox_parked_error": describe(rejection)[:1000],
-            "inbox_parked_attempts": rejection.attempts,
-            "inbox_parked_first_failure": rejection.first_failed_at,
-            "inbox_parked_consumer": consumer,
-            **route_headers(message, self.name),
-        }
-        # The copy must not be routed elsewhere, expire, or be refused for naming another user.
-        headers.pop("CC", None)
-        properties = copy.copy(delivery.properties)
-        properties.headers, properties.expiration, properties.user_id = headers, None, None
-        properties.delivery_mode = 2
-        parking = f"{self.name}.parked"
-        with self.connect() as connection:
-            _start_deadline(connection)
-            channel = connection.channel()
-            channel.confirm_delivery()
-            try:
-                channel.basic_publish("", parking, message.body, properties, mandatory=True)
-            except UnroutableError:
-                raise LookupError(f"queue {parking} is missing: run `postrider queue declare`") from None
-
 
 class Subscription:
     """Consumes on a background thread, so that heartbeats continue while a handler runs.
@@ -119,13 +88,9 @@ class Subscription:
         status: Status,
         check: Callable[[Callable[[], int | None]], None],
         if_unattended: bool,
-        defers: bool,
     ) -> None:
         self._check = check
         self._if_unattended = if_unattended
-        self._defers = defers
-        #: Whether subscribing has not raised the number of consumers, as with a standby of a quorum queue.
-        self._is_uncounted = False
         self._acknowledgements = Acknowledgements(queue.prefetch, spare)
         self._lock = threading.Lock()
         self._queue = queue
@@ -143,7 +108,7 @@ class Subscription:
             for job in jobs:
                 self._acknowledgements.settle(job.delivery.method.delivery_tag, now)
         # If the next handler ended the process, these would be set aside twice or use up another delivery.
-        is_urgent = any(job.message.redelivered or job.result.kind in ("parked", "stopped") for job in jobs)
+        is_urgent = any(job.message.redelivered or job.result.kind == "stopped" for job in jobs)
         if is_urgent or self._acknowledgements.due <= now:
             self.flush()
 
@@ -214,8 +179,6 @@ class Subscription:
         partitions.check(connection)
         self._channel = channel = connection.channel()
         channel.basic_qos(prefetch_count=self._queue.prefetch)
-        # Only a loop without `retry_for` needs to know whether it is counted.
-        before = None if self._defers else partitions.count_consumers(connection)
         try:
             for name, priority in partitions.subscriptions.items():
                 channel.basic_consume(name, on_message, arguments=arguments | priority)
@@ -225,7 +188,6 @@ class Subscription:
             if error.reply_code == NOT_FOUND:
                 partitions.explain_missing(connection)
             raise
-        self._is_uncounted = bool(before) and partitions.count_consumers(connection) == before
         connection._impl.ioloop.remove_timeout(deadline)
         self._status._clear(SUBSCRIPTION)
         while not self._closing.is_set():
@@ -246,7 +208,7 @@ class Subscription:
         count = self._queue.partitions.count_consumers(connection)
         connection._impl.ioloop.remove_timeout(deadline)
         connection.process_data_events()  # The messages of a consumer that has just left may have arrived.
-        return count + 1 if count and self._is_uncounted else count
+        return count
 
 
 def _start_deadline(connection: pika.BlockingConnection, seconds: float = _DEADLINE) -> Any:
@@ -267,16 +229,3 @@ def _disconnect(connection: pika.BlockingConnection) -> None:
 def _text(value: object) -> str:
     """pika returns None for a missing property, and bytes for one that is not UTF-8."""
     return value if isinstance(value, str) else ""
-
-
-def _encodable(value: Any) -> Any:
-    """Turns floats into text if the installed pika can decode but not encode them."""
-    if isinstance(value, dict):
-        return {name: _encodable(item) for name, item in value.items()}
-    if isinstance(value, list):
-        return [_encodable(item) for item in value]
-    try:
-        encode_value([], value)
-    except AMQPError:
-        return str(value)
-    return value

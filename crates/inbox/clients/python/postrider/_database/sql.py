@@ -37,9 +37,9 @@ EXAMINE = "rollback to savepoint postrider_guard"
 #: A claim that selects from this is allowed at every isolation level.
 ANY_ISOLATION = "set_config('postrider.any_isolation', 'on', true)"
 
-#: Refuses an inbox before version 11, which added this function. The server resolves the name when it parses
+#: Refuses an inbox before version 12, which added this function. The server resolves the name when it parses
 #: a statement, so nothing runs on such an inbox.
-SUPPORTED_INBOX = "where 'postrider.inbox_require_writable'::regproc is not null"
+SUPPORTED_INBOX = "where 'postrider.inbox_rename_queue'::regproc is not null"
 
 #: Like the guard, the cursor exists only in the library's transaction, so this claim cannot commit by itself.
 CLAIM_NEXT = "fetch postrider_claims"
@@ -79,6 +79,13 @@ def take_turn(inbox: Inbox) -> str:
     return f"select pg_advisory_xact_lock(1886352245, hashtext('{inbox.consumer.encode().hex()}'))::text"
 
 
+class Origin(NamedTuple):
+    """The first two parameters of `inbox_claim_from`."""
+
+    queue: str
+    is_serial: bool
+
+
 class Claim(NamedTuple):
     """The first seven fields are the parameters of `inbox_claim`."""
 
@@ -89,21 +96,21 @@ class Claim(NamedTuple):
     seq: int | None
     start_at_one: bool
     digest: str
-    #: Whether the consumer defers messages.
-    in_order: bool
+    #: None for the application's own claim, which does not wait behind deferred messages.
+    origin: Origin | None
     #: The number of the deferred message that is being retried.
     taken: int | None = None
 
 
-def claim_arguments(inbox: Inbox, message: Message, in_order: bool = False) -> Claim:
+def claim_arguments(inbox: Inbox, message: Message, origin: Origin | None = None) -> Claim:
     """Raises `PoisonError` if the message cannot be claimed."""
     aggregate, seq = sequence(inbox, message)
-    if in_order and seq is None:
+    if origin and seq is None:
         aggregate = aggregate_text(message)
     digest = hashlib.sha256(message.body).hexdigest()
     message_id = _valid_id(message)
     return Claim(
-        inbox.consumer, message_id, inbox.source, aggregate, seq, inbox.start_at_one, digest, in_order
+        inbox.consumer, message_id, inbox.source, aggregate, seq, inbox.start_at_one, digest, origin
     )
 
 
@@ -111,21 +118,22 @@ def claim(arguments: Claim, source: str = ANY_ISOLATION) -> Statement:
     """Claims a message and returns the verdict. `source` prepares the transaction for that."""
     taken = [] if arguments.taken is None else [arguments.taken]
     placeholders = "%s, %s, %s, null, %s, %s, %s, decode(%s, 'hex')" + ", %s" * len(taken)
-    query = f"select {_claim_function(arguments)}({placeholders}) from {source}"
-    return Inline(query), [*arguments[:7], *taken]
+    query = f"select {_start_of_call(arguments)}{placeholders}) from {source}"
+    return Inline(query), [*(arguments.origin or ()), *arguments[:7], *taken]
 
 
 def declare_claims(inbox: Inbox, claims: Sequence[Claim]) -> Statement:
     """Prepares claims. Each is made only when `CLAIM_NEXT` fetches it."""
+    origin = claims[0].origin or ()
     rows = [
         {"id": it.message_id, "aggregate": it.aggregate, "seq": it.seq, "hash": it.digest} for it in claims
     ]
     return (
         "declare postrider_claims no scroll cursor for"
-        f" select {_claim_function(claims[0])}(%s, id, %s, null, aggregate, seq, %s, decode(hash, 'hex'))"
+        f" select {_start_of_call(claims[0])}%s, id, %s, null, aggregate, seq, %s, decode(hash, 'hex'))"
         " from json_to_recordset(%s::text::json) as message (id text, aggregate text, seq bigint, hash text)"
         f" where {_COUNT_CLAIM}",
-        [inbox.consumer, inbox.source, inbox.start_at_one, json.dumps(rows, ensure_ascii=False)],
+        [*origin, inbox.consumer, inbox.source, inbox.start_at_one, json.dumps(rows, ensure_ascii=False)],
     )
 
 
@@ -141,8 +149,8 @@ def check_claims(fetched: int) -> str:
     )
 
 
-def _claim_function(arguments: Claim) -> str:
-    return "postrider.inbox_claim_in_order" if arguments.in_order else "postrider.inbox_claim"
+def _start_of_call(arguments: Claim) -> str:
+    return "postrider.inbox_claim_from(%s, %s, " if arguments.origin else "postrider.inbox_claim("
 
 
 def begin(inbox: Inbox, message: Message, lease: timedelta) -> Statement:
@@ -150,21 +158,6 @@ def begin(inbox: Inbox, message: Message, lease: timedelta) -> Statement:
         "select verdict, fence from postrider.inbox_begin(%s, %s, source => %s, content_sha256 => %s,"
         " lease => %s)",
         [inbox.consumer, _valid_id(message), inbox.source, hashlib.sha256(message.body).digest(), lease],
-    )
-
-
-def record_failure(inbox: Inbox, message: Message, error: str) -> Statement:
-    return (
-        "select attempts || ' ' || extract(epoch from first_failed_at)::bigint"
-        " from postrider.inbox_record_failure(%s, %s, %s, source => %s)",
-        [inbox.consumer, message.id, error, inbox.source],
-    )
-
-
-def start_attempt(inbox: Inbox, message: Message, limits: Limits, alone: bool) -> Statement:
-    return (
-        Inline(f"select {_START} from postrider.inbox_start_attempt(%s, %s, %s, %s, source => %s)"),
-        [inbox.consumer, message.id, int(min(limits.attempts, 2**31 - 1)), alone, inbox.source],
     )
 
 

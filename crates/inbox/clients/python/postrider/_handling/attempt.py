@@ -14,13 +14,16 @@ from .._watchdog.calls import LOCK_WAIT, Calls
 from .._watchdog.runtime import Runtime
 from .._watchdog.watch import CrowdedError, DeadlineError, Watch
 from .job import Job
+from .notes import Notes
 from .reporter import Reporter
 from .result import Result
-from .store import Store
 from .transaction import AnyHandler, Record, RollbackError, handle_all
 
 #: For how many seconds batches take turns after one of them had a conflict.
 _TURNS = 30
+
+#: A message is stored after this many deliveries. By default, RabbitMQ 4 drops it after 20.
+_WORN_AFTER = 10
 
 _READ_ONLY_ROLE = "select current_setting('default_transaction_read_only')::boolean"
 
@@ -35,18 +38,19 @@ class Attempt:
     """Safe for concurrent use, as long as each job has one caller at a time."""
 
     def __init__(
-        self, inbox: Inbox, calls: Calls, store: Store, reporter: Reporter, runtime: Runtime
+        self, inbox: Inbox, queue: str, calls: Calls, notes: Notes, reporter: Reporter, runtime: Runtime
     ) -> None:
         self._inbox = inbox
         self._calls = calls
-        self._store = store
+        self._notes = notes
+        self.origin = sql.Origin(queue, is_serial=True)
         self._reporter = reporter
         self._runtime = runtime
         self._turns_until = 0.0
         #: Whether the role's transactions are read-only by default, which a function cannot override.
         self._has_read_only_role = False
-        #: Whether other handlers may be running in this process. Retries run beside even a single worker.
-        self.concurrent = store.in_order
+        #: Whether something runs retries. Only then are messages stored, and can other handlers be running.
+        self.is_attended = False
 
     async def check(self, limits: Limits | None = None) -> None:
         """Raises unless the database accepts a claim. The trial claim is rolled back."""
@@ -55,7 +59,8 @@ class Attempt:
             raise RollbackError
 
         job = Job(Message(str(uuid4()), b""))
-        await self._transact(job, self._claim_of(job), Record(), roll_back, limits=limits)
+        claim = self._claim_of(job)._replace(origin=self.origin._replace(is_serial=False))
+        await self._transact(job, claim, Record(), roll_back, limits=limits)
 
     async def run(self, jobs: list[Job], handler: AnyHandler) -> list[tuple[Job, Result]]:
         """Returns the results of the jobs that were committed, or that of the one that has failed.
@@ -77,7 +82,7 @@ class Attempt:
             self._split(results[0][1].text, is_conflict=True)
         try:
             if results and results[0][1].kind in ("stale", "early", "mismatch", "invalid", "contended"):
-                await self._store.cancel_note(first)
+                await self._notes.cancel(first)
         except Exception as error:
             results = [(first, _unavailable(error))]
         seconds = (time.monotonic() - started) / sum(job.tried for job in jobs)
@@ -88,7 +93,7 @@ class Attempt:
     async def note_crash(self, job: Job) -> None:
         """Makes the message's next delivery find that its last attempt has ended the process."""
         with suppress(Exception):
-            await self._store.note_start(job, self._claim_of(job), alone=True)
+            await self._notes.start(job, self._claim_of(job), alone=True)
 
     async def _accepts_other_messages(self) -> bool:
         """Tells a lock on one message from a locked table or an overloaded server."""
@@ -107,15 +112,17 @@ class Attempt:
         first, record, is_stopping = jobs[0], Record(), self._runtime.is_stopping
         claim = self._claim_of(first)
         if first.message.redelivered and not (first.noted or first.taken):
-            alone = first.alone or not self.concurrent
-            if refusal := await self._store.note_start(first, claim, alone):
+            if self.is_attended and _is_worn(first.message):
+                return [(first, Result("worn"))]
+            alone = first.alone or not self.is_attended
+            if refusal := await self._notes.start(first, claim, alone):
                 return [(first, refusal)]
 
         async def work(watch: Watch) -> None:
-            if self.concurrent and is_stopping():
+            if self.is_attended and is_stopping():
                 raise RollbackError  # This worker has been waiting for a connection or a lock.
             await handle_all(
-                watch, self._inbox, jobs, handler, record, is_stopping, self._reporter, claim.in_order
+                watch, self._inbox, jobs, handler, record, is_stopping, self._reporter, self.origin
             )
 
         take_turn = len(jobs) > 1 and time.monotonic() < self._turns_until
@@ -147,7 +154,7 @@ class Attempt:
         return [record.failure]
 
     def _claim_of(self, job: Job) -> sql.Claim:
-        claim = sql.claim_arguments(self._inbox, job.message, self._store.in_order)
+        claim = sql.claim_arguments(self._inbox, job.message, self.origin)
         if not (taken := job.taken):
             return claim
         if taken.defect:
@@ -208,6 +215,12 @@ class Attempt:
         if is_conflict:
             # Concurrent batches that update the same rows would deadlock again and again.
             self._turns_until = time.monotonic() + _TURNS
+
+
+def _is_worn(message: Message) -> bool:
+    """Each crash costs all prefetched messages a delivery, and not only the one that has caused it."""
+    count = message.headers.get("x-delivery-count")
+    return isinstance(count, int) and count >= _WORN_AFTER
 
 
 def _before_handler(error: Exception) -> Result:

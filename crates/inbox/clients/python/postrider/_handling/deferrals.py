@@ -12,7 +12,6 @@ from .._watchdog.calls import Calls
 from . import properties as stored_properties
 from .job import Job, Taken
 from .result import Result
-from .store import Store, as_ascii
 
 _DEFER = (
     "select postrider.inbox_defer(%s, %s, decode(%s, 'base64'), decode(%s, 'base64'),"
@@ -25,23 +24,24 @@ _TAKE = sql.Inline(
 )
 _SETTLE = "select postrider.inbox_settle(%s, %s, make_interval(secs => %s), %s, %s)"
 
+_DEFAULT_RETRY_FOR = timedelta(days=3)
 #: `timedelta.max` would overflow an interval.
 _LONGEST = timedelta(days=365_000)
 
 
-class Deferrals(Store):
-    """The store with `retry_for`: the deferred messages of one consumer and queue."""
+class Deferrals:
+    """The deferred messages of one consumer and queue."""
 
-    in_order = True
-
-    def __init__(self, inbox: Inbox, calls: Calls, queue: str, retry_for: timedelta) -> None:
+    def __init__(self, inbox: Inbox, calls: Calls, queue: str, retry_for: timedelta | None) -> None:
+        retry_for = _DEFAULT_RETRY_FOR if retry_for is None else retry_for
         if not isinstance(retry_for, timedelta):
             raise TypeError(f"retry_for must be a timedelta, got {type(retry_for).__qualname__}")
         if retry_for <= timedelta(0):
             raise ValueError("retry_for must be positive")
         if not is_text(queue) or len(queue.encode()) > 255:
             raise ValueError("queue must be a text of at most 255 bytes")
-        super().__init__(inbox, calls)
+        self._inbox = inbox
+        self._calls = calls
         self._queue = queue
         self._seconds = min(retry_for, _LONGEST).total_seconds()
         self._bookmark: str | None = None
@@ -61,14 +61,12 @@ class Deferrals(Store):
             return Job(Message(message_id, b64decode(body)), taken=taken._replace(defect=defect))
 
     async def save(self, job: Job) -> Result:
+        """Performs the step "store", which also removes the note of the attempt."""
         statements = self._settle(job, job.taken) if job.taken else self._defer(job)
         # The message of a retry stays in the database if this transaction is lost.
         state = await self._calls.call(*statements, needs_proof=not job.taken)
         job.noted = False
         return Result(state)
-
-    async def _start(self, job: Job, claim: sql.Claim, alone: bool) -> str:
-        return str(await self._calls.call(sql.start_in_order(claim, alone), is_impatient=True))
 
     def _defer(self, job: Job) -> list[sql.Statement]:
         """The statement that stores a delivery, and alternatives with less text."""
@@ -85,8 +83,8 @@ class Deferrals(Store):
 
         return [
             statement(text, message_id, aggregate),
-            statement(as_ascii(text), message_id, aggregate),
-            statement(as_ascii(text), None, None),
+            statement(_as_ascii(text), message_id, aggregate),
+            statement(_as_ascii(text), None, None),
         ]
 
     def _settle(self, job: Job, taken: Taken) -> list[sql.Statement]:
@@ -94,5 +92,9 @@ class Deferrals(Store):
         query = _SETTLE if job.step.cause.text else sql.Inline(_SETTLE)
         return [
             (query, [taken.number, taken.attempt, self._seconds, job.step.reason, error or None])
-            for error in (job.step.cause.text, as_ascii(job.step.cause.text))
+            for error in (job.step.cause.text, _as_ascii(job.step.cause.text))
         ]
+
+
+def _as_ascii(text: str) -> str:
+    return text.encode("ascii", "backslashreplace").decode()

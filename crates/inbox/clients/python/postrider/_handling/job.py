@@ -34,6 +34,8 @@ class Job:
         # The runner keeps the last result, and the policy's decision about it.
         self.result = _NO_RESULT
         self.history = History(is_retry=True, losses=taken.attempt) if taken else History()
+        headers = message.headers
+        self.history.has_aggregate = None not in (headers.get("aggregate_type"), headers.get("aggregate_id"))
         self.step = _FIRST_STEP
         #: The earliest time of the step.
         self.due = 0.0
@@ -50,7 +52,7 @@ class Job:
         #: Its subscription has ended, so RabbitMQ delivers the message again.
         self.returned = False
 
-        # The store remembers what it has written, which saves round trips.
+        # Remembering what has been written saves round trips.
         #: The inbox has a note that an attempt has started.
         self.noted = False
         self.has_baseline = False
@@ -59,7 +61,7 @@ class Job:
 
     @property
     def done(self) -> bool:
-        return self.step.action == "acknowledge"
+        return self.step.action in ("acknowledge", "reject")
 
     @property
     def alone(self) -> bool:
@@ -68,9 +70,9 @@ class Job:
 
     def verdict(self) -> Outcome:
         """What a processor returns or raises for a job that is done."""
+        if self.step.action == "reject":
+            raise self.step.cause.as_rejection()
         match self.result.kind:
-            case "rejected":
-                raise self.step.cause.as_rejection()
             case "process" | "duplicate" | "stale" as outcome:
                 return outcome
             case "handled":

@@ -3,11 +3,9 @@
 The libraries of all languages are tested against the same cases, in crates/inbox/tests/decisions.json.
 """
 
-from abc import ABC, abstractmethod
 from dataclasses import dataclass
 from typing import Literal, NamedTuple
 
-from .._model import Limits
 from .result import Result
 
 #: After this many conflicts a message runs alone, so that it cannot keep losing to the other workers.
@@ -17,16 +15,16 @@ _FREE_CONFLICTS = 50
 #: An outage excuses this many lost connections of a message. Beyond that, its handler may be the cause.
 _FREE_LOSSES = 2
 
-Problem = Literal["database", "parking", "full"]
+Problem = Literal["database", "full"]
 
 
 class Step(NamedTuple):
     """What the runner does next with a message. "wait" is followed by an attempt."""
 
-    action: Literal["acknowledge", "wait", "store", "park"]
-    #: The result that has led to storing or parking. The default means that nothing has failed.
+    action: Literal["acknowledge", "wait", "store", "reject"]
+    #: The result that has led to storing or rejecting. The default means that nothing has failed.
     cause: Result = Result("process")
-    #: The reason that is stored or parked with the message.
+    #: The reason that is stored with the message, or for which it is rejected.
     reason: str | None = None
     #: The seconds before the action, without jitter.
     pause: float = 0
@@ -41,10 +39,11 @@ class Step(NamedTuple):
 
 @dataclass
 class History:
-    """What the policy remembers about a message. Failures are counted in the database instead."""
+    """What the policy remembers about a message. A deferred one has its failures counted in the database."""
 
     #: The message comes from the deferred messages, and not from the broker.
     is_retry: bool = False
+    has_aggregate: bool = True
     #: No other handler may run beside it.
     alone: bool = False
     #: How many outages the loop had seen when an attempt last lost its connection.
@@ -55,19 +54,22 @@ class History:
     conflicts: int = 0
     outages: int = 0
     holds: int = 0
-    early_since: float | None = None
+    failures: int = 0
 
 
-class Policy(ABC):
-    """The rules that apply with and without `retry_for`. The messages of a loop share one policy."""
+class Policy:
+    """The messages of a loop share one policy. inbox_deferred.sql decides about those that are stored."""
 
-    def __init__(self) -> None:
+    def __init__(self, attempts: int) -> None:
+        self._attempts = attempts
+        #: Whether there is only one worker.
+        self.is_serial = True
         #: The number of results `outage` of all messages.
         self._outages = 0
 
-    def next(self, last: Step, history: History, result: Result, now: float) -> Step:
+    def next(self, last: Step, history: History, result: Result) -> Step:
         """Returns the step that follows the result of `last`, and updates the history."""
-        if result.kind in ("counted", "early", "conflict", "full", "hold"):
+        if result.kind in ("early", "conflict", "full", "hold"):
             history.outages = 0  # The database works, so the next outage starts with a short pause.
         match result.kind:
             case "process" | "duplicate" | "stale":
@@ -83,88 +85,59 @@ class Policy(ABC):
             case "lost":
                 history.losses += 1
                 if history.lost_after == self._outages or history.losses > _FREE_LOSSES:
-                    return Step("store", result, "failed")
+                    return self._after_failure(history, result)
                 # This is probably an outage. The handler is blamed if it recurs while the database works.
                 history.lost_after = self._outages
                 return Step("wait", pause=0.1)
             case "failed" | "conflict":
-                return Step("store", result, "failed")
+                return self._after_failure(history, result)
             case "poison":
+                history.failures += 1
                 return Step("store", result, "poison")
             case "locked" | "crowded":
                 return last.repeat(1, "full" if last.problem == "full" else None)
             case "outage":
                 self._outages += 1
                 history.outages += 1
-                may_be_cause = last.cause.kind == "lost" and history.losses > _FREE_LOSSES
-                step = Step("wait") if self._outage_excuses(last) and not may_be_cause else last
-                return step.repeat(doubling(history.outages, 5), "database")
-        return self._set_aside(last, history, result, now)
+                is_excused = last.cause.kind == "lost" and history.losses <= _FREE_LOSSES
+                return (Step("wait") if is_excused else last).repeat(doubling(history.outages, 5), "database")
+            case "unattended":
+                return self._keep_or_reject(last, history)
+        return self._set_aside(last, history, result)
 
-    @abstractmethod
-    def _outage_excuses(self, step: Step) -> bool:
-        """Whether the failure is forgotten if an outage keeps this step from storing it."""
+    def _is_retried_in_place(self, history: History) -> bool:
+        """Nothing would wait behind such a message once it is stored, but it keeps its order until then."""
+        return self.is_serial and not (history.has_aggregate or history.is_retry)
 
-    @abstractmethod
-    def _set_aside(self, last: Step, history: History, result: Result, now: float) -> Step:
+    def _after_failure(self, history: History, result: Result) -> Step:
+        history.failures += 1
+        if self._is_retried_in_place(history) and history.failures < self._attempts and not result.exit:
+            return Step("wait", result, pause=doubling(history.failures, 30), outcome="retry")
+        return Step("store", result, "failed")
+
+    def _keep_or_reject(self, last: Step, history: History) -> Step:
+        """Decides about a message that was not stored, because nothing would retry it."""
+        if last.reason == "failed":
+            if not self._is_retried_in_place(history) or history.failures < self._attempts:
+                return Step("wait", last.cause, pause=doubling(history.failures, 30), outcome="retry")
+        elif last.reason in (None, "early"):
+            history.holds += 1
+            # A missing number may be behind this message in the queue.
+            if last.cause.kind != "early" or history.holds < self._attempts:
+                return Step("wait", last.cause, pause=doubling(history.holds, 30))
+        reason = "exhausted" if last.reason in ("failed", "crashed") else last.reason
+        cause = last.cause._replace(attempts=max(last.cause.attempts, history.failures))
+        return Step("reject", cause, reason, outcome=reason)
+
+    def _set_aside(self, last: Step, history: History, result: Result) -> Step:
         """Decides about a message that cannot be handled now."""
-
-
-class Parking(Policy):
-    """Without `retry_for`, a message is retried in memory, and then moved to the parking queue."""
-
-    def __init__(self, limits: Limits) -> None:
-        super().__init__()
-        self._limits = limits
-
-    def _outage_excuses(self, step: Step) -> bool:
-        return step.reason == "failed"
-
-    def _set_aside(self, last: Step, history: History, result: Result, now: float) -> Step:
-        match result.kind:
-            case "counted" | "handled":
-                cause = last.cause._replace(attempts=result.attempts, first_failed_at=result.first_failed_at)
-                if last.reason == "poison":
-                    return Step("park", cause, "poison")
-                if result.kind == "handled":
-                    return Step("acknowledge", outcome="duplicate")
-                if result.attempts >= self._limits.attempts:
-                    return Step("park", cause, "exhausted")
-                return Step("wait", cause, pause=doubling(result.attempts, 30), outcome="retry")
-            case "early":
-                if history.early_since is None:
-                    history.early_since = now
-                if now - history.early_since < self._limits.early_wait:
-                    return Step("wait", pause=0.1)
-                return Step("park", result, "early")
-            case "contended":
-                return Step("wait", pause=5)
-            case "mismatch":
-                return Step("park", result, "mismatch")
-            case "invalid":
-                return Step("park", result, "poison")
-            case "crashed":
-                return Step("park", result, "exhausted")
-            case "unparkable":
-                history.outages += 1
-                return last.repeat(doubling(history.outages, 5), "parking")
-            case "parked" | "rejected":
-                return Step("acknowledge", last.cause, outcome=last.reason)
-        raise AssertionError(f"the result {result.kind} needs retry_for")
-
-
-class Deferring(Policy):
-    """With `retry_for`, a message is stored, and inbox_deferred.sql decides when it is retried or stops."""
-
-    def _outage_excuses(self, step: Step) -> bool:
-        return step.cause.kind == "lost"
-
-    def _set_aside(self, last: Step, history: History, result: Result, now: float) -> Step:
         match result.kind:
             case "behind":
                 return Step("store")
             case "early" | "mismatch" | "crashed":
                 return Step("store", result, result.kind)
+            case "worn":
+                return Step("store", reason="redelivered")
             case "contended":
                 # Unlike "failed", this reason needs no lock that the other transaction may have.
                 return Step("store", result, "early")
@@ -187,7 +160,7 @@ class Deferring(Policy):
                 return Step("acknowledge", last.cause, outcome="deferred")
             case "stopped":
                 return Step("acknowledge", last.cause, outcome="stopped")
-        raise AssertionError(f"the result {result.kind} cannot occur with retry_for")
+        raise AssertionError(f"unexpected result {result.kind}")
 
 
 def doubling(failures: int, longest: float) -> float:

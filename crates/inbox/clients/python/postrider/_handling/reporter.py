@@ -15,7 +15,7 @@ from .._telemetry.metrics import metrics_of
 from .._telemetry.status import Status
 from .job import Job
 
-_RESULT_COUNTERS = {"early": "early", "mismatch": "mismatches", "parked": "parked", "rejected": "parked"}
+_RESULT_COUNTERS = {"early": "early", "mismatch": "mismatches"}
 _OUTCOME_COUNTERS = {
     "process": "handled",
     "duplicate": "duplicates",
@@ -28,6 +28,7 @@ _FULL = (
     "the deferred messages have reached their limit, so no delivery is handled:"
     " see `postrider inbox list`, or raise the limit in postrider.inbox_limit"
 )
+_UNATTENDED = "kept in this process, because run_due has not been called: %s"
 
 
 class Reporter:
@@ -84,13 +85,13 @@ class Reporter:
                 log.error("on_outcome failed", exc_info=redacted(error))
 
     def _update_status(self, job: Job) -> None:
-        # Any job can show that an outage has ended. The other problems last until their own job continues.
+        # Any job can show that an outage has ended. The limit lasts until its own job continues.
         problem = job.step.problem
         if problem == "database":
             self.status._set(self, problem, job.result.text)
             return
         if problem:
-            self.status._set(job, problem, _FULL if problem == "full" else job.result.text)
+            self.status._set(job, problem, _FULL)
         else:
             self.status._clear(job)
         self.database_works()
@@ -112,6 +113,15 @@ class Reporter:
         """A failure is logged when it has been stored, together with what has become of the message."""
         message, result, cause = job.message, job.result, job.step.cause
         match result.kind:
+            case "unattended":
+                if not job.done:
+                    text = cause.text or "a deferred message is in its way, see `postrider inbox list`"
+                    _log_message(WARNING, message, _UNATTENDED, text, error=cause.error)
+            case "failed" | "conflict" | "lost" if job.step.outcome == "retry":
+                text = "failure %d: %s"
+                _log_message(WARNING, message, text, job.history.failures, cause.text, error=cause.error)
+            case "worn":
+                _log_message(WARNING, message, "storing it, because it nears the broker's delivery limit")
             case "process" | "duplicate":
                 _log_message(DEBUG, message, result.kind)
             case "stale":
@@ -128,21 +138,13 @@ class Reporter:
                 _log_message(WARNING, message, "waiting for a lock: %s", result.text)
             case "crowded":
                 _log_message(WARNING, message, "waiting for a database connection: %s", result.text)
-            case "unparkable":
-                _log_message(WARNING, message, "cannot park the message, retrying: %s", result.text)
-            case "counted":
-                _log_message(
-                    WARNING, message, "failure %d: %s", cause.attempts, cause.text, error=cause.error
-                )
             case "retrying" | "blocked" if cause.text:
                 _log_message(WARNING, message, "%s, deferred: %s", cause.kind, cause.text, error=cause.error)
             case "retrying" | "blocked":
                 _log_message(DEBUG, message, "deferred")
             case "stopped":
                 text = "stopped until an operator decides, see `postrider inbox list`: %s"
-                _log_message(ERROR, message, text, cause.text or "it cannot be handled", error=cause.error)
-            case "parked":
-                _log_message(ERROR, message, "%s, parked: %s", job.step.outcome, cause.text)
+                _log_message(ERROR, message, text, cause.text or "that command shows the reason", error=cause.error)
             case "full":
                 # A consumer at its limit reaches it again with almost every message.
                 if time.monotonic() >= self._full_logged_until:

@@ -17,6 +17,7 @@ Kind = Literal[
     "behind",  # The aggregate has deferred messages.
     "suspect",  # A process died while this handler and others were running.
     "crashed",  # Crashes have used up the attempts.
+    "worn",  # It was delivered so often that the broker may soon drop it.
     "contended",  # Another transaction holds the message or its aggregate.
     # An attempt was rolled back.
     "failed",
@@ -24,8 +25,7 @@ Kind = Literal[
     "conflict",  # A serialization failure or a deadlock occurred.
     "lost",  # The handler lost its connection.
     "interrupted",  # A shutdown has ended a retry.
-    # The step "store" has ended. It can also find that the message is a duplicate, stale or invalid.
-    "counted",  # The inbox has counted the failure.
+    # The step "store" has ended. It can also find that the message is a duplicate or stale.
     "handled",  # The message is completed, so there is nothing to store.
     "retrying",  # This and the next two are the states of a deferred message.
     "blocked",
@@ -33,10 +33,7 @@ Kind = Literal[
     "hold",  # The aggregate is catching up, so the delivery was not stored.
     "full",  # The deferred messages are at their limit.
     "locked",  # Another transaction has locked the aggregate.
-    # The step "park" has ended.
-    "parked",
-    "rejected",  # A processor leaves the parking to its caller.
-    "unparkable",
+    "unattended",  # Nothing was stored, because nothing would retry it.
     # An attempt or a step could not use the database.
     "outage",
     "crowded",  # There was no free connection, although the database is answering other transactions.
@@ -50,7 +47,7 @@ class Result(NamedTuple):
     #: The description that is logged, and stored with the message.
     text: str = ""
     error: BaseException | None = None
-    #: The failures that the inbox has counted.
+    #: The failures that a rejection reports.
     attempts: int = 0
     first_failed_at: datetime | None = None
 
@@ -60,7 +57,7 @@ class Result(NamedTuple):
         return self.error if self.error is not None and asks_to_exit(self.error) else None
 
     def as_rejection(self) -> RejectedError:
-        """The error for a message that is parked because of this result."""
+        """The error for a message that is rejected because of this result."""
         rejection = _REJECTIONS.get(self.kind, RejectedError)(self.text, self.attempts, self.first_failed_at)
         rejection.__cause__ = self.error
         return rejection

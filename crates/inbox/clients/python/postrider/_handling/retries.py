@@ -10,7 +10,6 @@ from .._telemetry import tracing
 from .._telemetry.log import log
 from .._watchdog.watch import CrowdedError
 from .backoff import backoff
-from .deferrals import Deferrals
 from .job import Job
 from .runner import Runner
 from .transaction import AnyHandler
@@ -19,9 +18,9 @@ from .transaction import AnyHandler
 class Retries:
     """Safe for concurrent use."""
 
-    def __init__(self, runner: Runner, deferrals: Deferrals) -> None:
+    def __init__(self, runner: Runner) -> None:
         self._runner = runner
-        self._deferrals = deferrals
+        self._deferrals = runner.deferrals
         self._runtime = runner.runtime
         self._reporter = runner.reporter
         #: Held by the one idle worker that looks for due messages.
@@ -60,6 +59,7 @@ class Retries:
 
     async def run_due(self, handler: AnyHandler, on_taken: Callable[[], None] = lambda: None) -> int:
         """Runs retries until none is due or none can be taken, and returns their number."""
+        self._runner.attempt.is_attended = True
         gate, holder = self._runner.gate, object()
         count, verdict = 0, "again"
         while verdict != "idle" and not self._runtime.is_stopping():

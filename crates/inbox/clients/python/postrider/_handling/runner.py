@@ -4,13 +4,11 @@ The code is asynchronous so that both APIs can use it. With a blocking database 
 """
 
 import time
-from collections.abc import Awaitable, Callable
 from datetime import timedelta
 
 from .._database import errors
 from .._database.adapters import AsyncDatabase
-from .._model import Inbox, Limits, OnOutcome, describe
-from .._telemetry import tracing
+from .._model import Inbox, Limits, OnOutcome
 from .._telemetry.log import log
 from .._watchdog.calls import Calls
 from .._watchdog.runtime import Runtime
@@ -20,15 +18,12 @@ from .backoff import jittered
 from .deferrals import Deferrals
 from .gate import Gate
 from .job import Job
-from .policy import Deferring, Parking, Policy
+from .notes import Notes
+from .policy import Policy
 from .reporter import Reporter
 from .result import Result
 from .startup import Startup
-from .store import Failures, Store
 from .transaction import AnyHandler
-
-#: Publishes a message to the parking queue.
-Park = Callable[[Job], Awaitable[None]]
 
 
 class Runner:
@@ -49,14 +44,18 @@ class Runner:
         self.reporter = Reporter(inbox.consumer, queue or "", on_outcome)
         self.calls = Calls(database, limits, runtime, lambda: self.reporter.status)
         queue = inbox.source if queue is None else queue
-        self.startup = Startup(self.calls, inbox.consumer, None if retry_for is None else queue)
-        if retry_for is None:
-            self._policy: Policy = Parking(limits)
-            self.store: Store = Failures(inbox, self.calls)
-        else:
-            self._policy = Deferring()
-            self.store = Deferrals(inbox, self.calls, queue, retry_for)
-        self.attempt = Attempt(inbox, self.calls, self.store, self.reporter, runtime)
+        self.startup = Startup(self.calls, inbox.consumer, queue)
+        self.deferrals = Deferrals(inbox, self.calls, queue, retry_for)
+        self._policy = Policy(limits.attempts)
+        self._notes = Notes(inbox, self.calls)
+        self.attempt = Attempt(inbox, queue, self.calls, self._notes, self.reporter, runtime)
+        self.attempt.is_attended = retry_for is not None
+
+    def serve_loop(self, workers: int) -> None:
+        """Prepares for a consumer loop, which runs its own retries."""
+        self.attempt.is_attended = True
+        self._policy.is_serial = workers == 1
+        self.attempt.origin = self.attempt.origin._replace(is_serial=workers == 1)
 
     async def prepare_subscription(self, is_partitioned: bool) -> None:
         """Raises unless the loop can work."""
@@ -77,25 +76,15 @@ class Runner:
             self.reporter.status._set(self, "database", errors.explain(error))
             raise
         self.reporter.status._clear(self)
-        await self.startup.warn_of_stranded()
+        await self.warn_of_stranded()
 
-    async def probe(self) -> None:
-        """Lets an idle loop notice an outage before it is given messages."""
-        try:
-            with tracing.suppressed():
-                await self.store.probe()
-        except CrowdedError:
-            pass
-        except Exception as error:
-            log.warning("cannot use the database: %s", errors.explain(error))
-            self.reporter.status._set(self.reporter, "database", errors.explain(error))
-        else:
-            self.reporter.database_works()
+    async def warn_of_stranded(self) -> None:
+        await self.startup.warn_of_stranded(self.attempt.is_attended)
 
-    async def advance(self, jobs: list[Job], handler: AnyHandler, park: Park | None = None) -> None:
+    async def advance(self, jobs: list[Job], handler: AnyHandler) -> None:
         """Performs the first job's steps until it is done or has to pause. The others share its attempt.
 
-        A later job is stored or parked only in its own turn. It would otherwise overtake the earlier
+        A later job is stored only in its own turn. It would otherwise overtake the earlier
         messages of its aggregate, which were rolled back with it.
 
         If a handler's error asks the program to exit, it is recorded like any other, and then raised.
@@ -104,35 +93,33 @@ class Runner:
         job.tried = True
         if job.step.action == "wait":
             for reached, result in await self._attempt_in_turn(jobs, handler):
-                self.decide(reached, result, time.monotonic())
+                self.decide(reached, result)
                 exit_request = result.exit
                 # The job gets no turn of its own, so it is stored now unless it would overtake another.
                 if exit_request and all(it.key != reached.key for it in jobs[: jobs.index(reached)]):
                     job = reached
         if job.step.action == "store":
-            self.decide(job, await self._save(job), time.monotonic())
-        if job.step.action == "park":
-            self.decide(job, await self._park(job, park), time.monotonic())
+            self.decide(job, await self._save(job))
         if exit_request:
-            if job.result.kind == "rejected":
-                await self.attempt.note_crash(job)  # The caller learns of the rejection at the next delivery.
+            if job.result.kind == "unattended":
+                await self.attempt.note_crash(job)  # Nothing else would count the failure.
             raise exit_request
 
-    def decide(self, job: Job, result: Result, now: float) -> None:
+    def decide(self, job: Job, result: Result) -> None:
         """Asks the policy for the job's next step, and reports the result."""
         job.result = result
-        job.step = self._policy.next(job.step, job.history, result, now)
-        job.due = now + jittered(job.step.pause)
+        job.step = self._policy.next(job.step, job.history, result)
+        job.due = time.monotonic() + jittered(job.step.pause)
         self.reporter.report(job)
 
     async def abandon(self, jobs: list[Job]) -> None:
         """Gives up unfinished jobs, so that a shutdown is not counted as a crash."""
         try:
             for job in jobs:
-                await self.store.cancel_note(job)
+                await self._notes.cancel(job)
                 if job.taken and not job.done:
-                    self.decide(job, Result("interrupted"), time.monotonic())
-                    self.decide(job, await self.store.save(job), time.monotonic())
+                    self.decide(job, Result("interrupted"))
+                    self.decide(job, await self.deferrals.save(job))
         except Exception as error:
             log.warning("the shutdown may count as an attempt: %s", errors.explain(error))
 
@@ -147,24 +134,14 @@ class Runner:
 
     async def _save(self, job: Job) -> Result:
         try:
-            return await self.store.save(job)
+            if self.attempt.is_attended:
+                return await self.deferrals.save(job)
+            if job.step.reason in ("failed", "poison"):
+                await self._notes.set_baseline(job)
+            await self._notes.cancel(job)
         except Exception as error:
             return _unsaved(error)
-
-    async def _park(self, job: Job, park: Park | None) -> Result:
-        try:
-            # Any other message has set the baseline with its failure, or does not need one.
-            if job.step.cause.kind == "invalid":
-                await self.store.set_baseline(job)
-        except Exception as error:
-            return _unsaved(error)
-        if park is None:
-            return Result("rejected")
-        try:
-            await park(job)
-        except Exception as error:
-            return Result("unparkable", describe(error), error)
-        return Result("parked")
+        return Result("unattended")
 
 
 def _unsaved(error: Exception) -> Result:

@@ -8,19 +8,19 @@ from .job import Job
 
 #: The seconds after which a running attempt is assumed to have got past the problem of the previous one.
 _SLOW_ATTEMPT = 1
+#: The default depends on no option, because a quorum queue can reorder messages when the prefetch changes.
+_PREFETCH = 64
 
 
 class Scheduler:
     """The jobs of a loop, in delivery order."""
 
     def __init__(
-        self, workers: int, batch_size: int, batch_wait: float, prefetch: int | None, defers: bool = False
+        self, workers: int, batch_size: int, batch_wait: float, prefetch: int | None
     ) -> None:
         if workers < 1 or batch_size < 1 or not 0 <= batch_wait <= 3600:
             raise ValueError("workers and batch_size must be at least 1, and batch_wait 0 to 3600 seconds")
-        if prefetch is None:
-            prefetch = 1 if workers == batch_size == 1 else min(65535, workers * max(8, 2 * batch_size))
-            prefetch = max(32, prefetch) if defers else prefetch
+        prefetch = _PREFETCH if prefetch is None else prefetch
         self.workers = workers
         self.prefetch = prefetch
         #: The part of the prefetch that is left when every worker has a full batch.
@@ -116,7 +116,7 @@ class Scheduler:
         if jobs[0].step.problem == "database":
             if not self._outages:
                 self._pause()
-        elif jobs[0].result.kind not in ("parked", "unparkable"):  # These say nothing about the database.
+        else:
             self._outages = 0
         self._full = [job for job in dict.fromkeys([*self._full, jobs[0]]) if job.step.problem == "full"]
         settled = [job for job in jobs if job.done]

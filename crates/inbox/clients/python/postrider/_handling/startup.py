@@ -6,8 +6,7 @@ from .._watchdog.calls import Calls
 
 
 class Startup:
-    def __init__(self, calls: Calls, consumer: str, queue: str | None) -> None:
-        """`queue` is None without `retry_for`."""
+    def __init__(self, calls: Calls, consumer: str, queue: str) -> None:
         self._calls = calls
         self._consumer = consumer
         self._queue = queue
@@ -19,18 +18,18 @@ class Startup:
         if moved := await self._calls.call((query, [self._consumer, self._queue])):
             log.info("moved %d deferred messages from single partitions to %s", moved, self._queue)
 
-    async def warn_of_stranded(self) -> None:
+    async def warn_of_stranded(self, is_attended: bool) -> None:
         """Logs once if there are deferred messages that this consumer will not retry. It never raises."""
         if self.has_looked:
             return
         self.has_looked = True
         query = "select postrider.inbox_stranded(%s, %s)"
+        queue = self._queue if is_attended else None
         try:
-            if warning := await self._calls.call((query, [self._consumer, self._queue])):
+            if warning := await self._calls.call((query, [self._consumer, queue])):
                 log.warning("%s", warning)
         except Exception as error:
             if errors.is_connection_error(error):
                 self.has_looked = False
-            elif self._queue is not None or errors.sqlstate(error) != "42883":
-                # Without `retry_for`, the database need not have inbox_deferred.sql.
+            else:
                 log.warning("cannot look for stranded deferred messages: %s", errors.explain(error))

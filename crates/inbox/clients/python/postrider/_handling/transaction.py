@@ -91,7 +91,7 @@ async def handle_all(
     record: Record,
     is_stopping: Callable[[], bool],
     reporter: Reporter,
-    in_order: bool,
+    origin: sql.Origin,
 ) -> None:
     """Handles the first job, which has been claimed, and then claims and handles one job after another.
 
@@ -101,7 +101,7 @@ async def handle_all(
     """
     in_handler, fetched, raised = False, 0, HandlerError(is_stopping)
     try:
-        for job in jobs[: 1 + await _declare_claims(watch, inbox, jobs[1:], record, in_order)]:
+        for job in jobs[: 1 + await _declare_claims(watch, inbox, jobs[1:], record, origin)]:
             if job is not jobs[0]:
                 if is_stopping():
                     break
@@ -116,7 +116,7 @@ async def handle_all(
                 record.handlers += 1
                 watch.begin("handler")
                 # A message that fails is stored as it was delivered.
-                message = detached(job.message) if in_order else job.message
+                message = detached(job.message)
                 with raised, reporter.handling(message), raised:
                     async with watch.transaction.for_handler() as argument:
                         # An application's own adapter cannot name its connection in any other way.
@@ -187,13 +187,13 @@ def _require_finished(result: object) -> None:
 
 
 async def _declare_claims(
-    watch: Watch, inbox: Inbox, jobs: Sequence[Job], record: Record, in_order: bool
+    watch: Watch, inbox: Inbox, jobs: Sequence[Job], record: Record, origin: sql.Origin
 ) -> int:
     """Prepares the claims of the jobs before the first that cannot be claimed, and returns their number."""
     claims = []
     with suppress(PoisonError):
         for job in jobs:
-            claims.append(sql.claim_arguments(inbox, job.message, in_order))
+            claims.append(sql.claim_arguments(inbox, job.message, origin))
     if claims:
         # If the batch fails from here on, the scheduler does not form the same one again.
         record.suspect, jobs[0].tried = "batch", True

@@ -26,7 +26,6 @@ _COUNTERS = {
     "early": "Claims that came before a predecessor.",
     "stale": "Deliveries whose sequence number was already passed.",
     "retries": "Failures that are followed by another attempt.",
-    "parked": "Messages parked.",
     "unique_violations": "Handler failures on a unique constraint, often a duplicate under another id.",
     "deferred": "Messages stored in the database.",
     "stopped": "Times that a deferred message was stopped for an operator.",
@@ -65,7 +64,7 @@ class Metrics:
     def value(self, name: str) -> int | None:
         if name != "connected":
             return self._values[name]
-        connected = any(status.reason in (None, "parking", "full") for status in self.statuses)
+        connected = any(status.reason in (None, "full") for status in self.statuses)
         return int(connected) if self.statuses else None
 
 

@@ -78,10 +78,6 @@ class Peers(NamedTuple):
     redelivered_ago: float
     #: Whether the queue has partitions, which have no delivery limit.
     partitions: bool
-    #: Whether the loops have `retry_for`.
-    defers: bool
-    #: Whether RabbitMQ shows no consumer besides this loop.
-    alone: bool
 
 
 def is_overdue(unable: float, deadline: float, holds: bool) -> bool:
@@ -96,18 +92,18 @@ def is_overdue(unable: float, deadline: float, holds: bool) -> bool:
 def must_resign(unable: float, deadline: float, holds: bool, peers: Peers) -> bool:
     """Whether a loop that has been unable to work for so many seconds gives up its subscription."""
     # A message that arrives this late was probably given up in the same outage, by this loop or another.
-    # With `retry_for`, that does not apply to a standby that was about to leave.
-    late = deadline + (_HEAD_START / 2 if peers.defers else 0)
+    # That does not apply to a standby that was about to leave.
+    late = deadline + _HEAD_START / 2
     was_passed_on = unable - peers.redelivered_ago >= late and peers.redelivered_ago <= peers.joined_ago
     # An idle loop that has subscribed during the outage is there because nobody else was.
-    is_last = peers.joined_ago < unable or (peers.alone and not peers.defers)
+    is_last = peers.joined_ago < unable
     must_stay = (was_passed_on and not peers.partitions) if holds else is_last
     return is_overdue(min(unable, peers.joined_ago), deadline, holds) and not must_stay
 
 
-def may_return(defers: bool, partitions: bool) -> bool:
+def may_return(partitions: bool) -> bool:
     """Whether a loop that has left, and still cannot work, returns to a queue that has no consumer.
 
     It would then keep its messages, and so block a standby that recovers first. Only partitions move on.
     """
-    return not defers or partitions
+    return partitions

@@ -39,17 +39,16 @@ async def consume(
 ) -> None:
     """Handles each message of `queue` once, and each aggregate in order, until the task is cancelled.
 
-    With `retry_for`, a message that fails is stored in the database and retried for that long, and later
-    messages of its aggregate are stored behind it. Without it, a message that cannot be handled goes to the
-    queue `<queue>.parked`. Up to `batch_size` messages that arrive within `batch_wait` seconds share a
-    transaction. `status` shows whether the loop is consuming.
+    A message that fails is stored in the database and retried for `retry_for`, which defaults to three days.
+    Later messages of its aggregate are stored behind it. Up to `batch_size` messages that arrive within
+    `batch_wait` seconds share a transaction. `status` shows whether the loop is consuming.
 
     With `partitions`, the loop subscribes to `<queue>.0` and the following queues, and shares them with its
-    replicas. That requires `retry_for`.
+    replicas.
     """
-    new_scheduler = partial(Scheduler, workers, batch_size, batch_wait, prefetch, retry_for is not None)
+    new_scheduler = partial(Scheduler, workers, batch_size, batch_wait, prefetch)
     source = Queue(
-        amqp_url, queue, new_scheduler().prefetch, Partitions(queue, partitions, retry_for is not None)
+        amqp_url, queue, new_scheduler().prefetch, Partitions(queue, partitions)
     )
     outage = Outage(f"cannot consume from {queue}")
     processor = Processor(
@@ -61,12 +60,12 @@ async def consume(
         retry_for=retry_for,
         queue=queue,
     )
-    processor._runner.attempt.concurrent |= workers > 1
+    processor._runner.serve_loop(workers)
     with processor._runner.reporter.consuming(status):
         # The retries go on whether or not the loop is subscribed.
         retries = {
             asyncio.create_task(_work_on_retries(processor, handler))
-            for _ in range(workers if retry_for else 0)
+            for _ in range(workers)
         }
         try:
             while True:
@@ -114,12 +113,9 @@ async def _work_on_deliveries(
         tasks.discard(task)
         changed.set()
 
-    async def park(job: Job) -> None:
-        await asyncio.to_thread(queue.park, job, processor.inbox.consumer)
-
     async def work(jobs: list[Job]) -> None:
         try:
-            await processor._runner.advance(jobs, handler, park)
+            await processor._runner.advance(jobs, handler)
         except Warning as warning:
             intake.fatal = warning
         except BaseException as error:

@@ -9,7 +9,6 @@ from typing import Any, TypeVar
 
 from .._database.adapters import AsyncDatabase, require_database
 from .._forks import PerProcess
-from .._handling.deferrals import Deferrals
 from .._handling.job import Job
 from .._handling.retries import Retries
 from .._handling.runner import Runner
@@ -29,8 +28,11 @@ _T = TypeVar("_T")
 class Processor:
     """Handles one message at a time, in call order, on its own connection or in those of `database`.
 
-    With `retry_for`, a message that fails is stored, and `run_due` retries it. `queue` says whose retries
-    those are, and defaults to the inbox's source.
+    A message that fails is stored, and `run_due` retries it for `retry_for`, which defaults to three days.
+    `queue` says whose retries those are, and defaults to the inbox's source.
+
+    Nothing is stored until `run_due` has been called, unless `retry_for` is given. Until then, `process`
+    retries a failed message itself, and raises `RejectedError` for one that cannot be handled.
     """
 
     def __init__(
@@ -60,8 +62,7 @@ class Processor:
     async def process(self, message: Message, handler: Handler) -> Outcome:
         """Returns when the message may be acknowledged, or raises `RejectedError`.
 
-        Waits for as long as the database is unusable, because a requeue would use up a delivery. With
-        `retry_for`, it returns "deferred" instead of raising or waiting for a retry.
+        Waits for as long as the database is unusable, because a requeue would use up a delivery.
         """
         job = Job(with_original_route(message))
         async with self._state.get().lock:
@@ -114,13 +115,11 @@ class Processor:
 
     @property
     def _retries(self) -> Retries:
-        if not (retries := self._state.get().retries):
-            raise RuntimeError("this processor has no retries to run: create it with retry_for")
-        return retries
+        return self._state.get().retries
 
     async def _warn_of_stranded(self) -> None:
         if not self._runner.startup.has_looked:
-            await self._in_task(self._runner.startup.warn_of_stranded())
+            await self._in_task(self._runner.warn_of_stranded())
 
     async def _in_task(self, work: Coroutine[Any, Any, _T]) -> _T:
         """Runs attempts in a task of their own, so that they can tell the caller's cancellation."""
@@ -159,7 +158,7 @@ class _State:
         self.database = database
         self.runtime = runtime
         self.runner = runner
-        self.retries = Retries(runner, runner.store) if isinstance(runner.store, Deferrals) else None
+        self.retries = Retries(runner)
         self.lock = asyncio.Lock()
 
 
