@@ -100,23 +100,13 @@ async fn raise_alerts(kind: Loop, watcher: &Watcher<'_>) -> Result<()> {
         .await?;
     let _exporter = start_exporter(&env, &watcher.prometheus.target(watcher.target + 1)).await?;
 
-    // Only a loop without `retry_for` leaves a failed row.
-    let consumer = subject.start(&env).await?;
-    env.send([typed("parked", "fail")]).await?;
-    env.expect_parked("parked", "exhausted").await?;
-    consumer.stop().await?;
-    // The stop can come before the acknowledgement. The next consumer would then defer the message and its aggregate.
-    env.queue.left().await?;
-    env.queue.purge().await?;
+    // A loop leaves no failed row, but an application that makes its own claims can.
+    env.execute("select postrider.inbox_record_failure('report-worker', 'own', 'out of stock')").await?;
 
     let address = watcher.prometheus.target(watcher.target);
     let (_, port) = address.rsplit_once(':').context("find the port")?;
-    let consumer = subject
-        .start_with(&env, |settings| {
-            settings.retry_for = Some(Duration::from_secs(3600));
-            settings.variable = Some(("METRICS_PORT", port.to_owned()));
-        })
-        .await?;
+    let consumer =
+        subject.start_with(&env, |it| it.variable = Some(("METRICS_PORT", port.to_owned()))).await?;
     watcher.wait_value("postrider_inbox_duplicates_total == 0").await?;
     let own = |id: &str, kind| Message { headers: aggregate(id), ..typed(id, kind) };
     let failing = (0..25).map(|number| own(&format!("F-{number}"), "fail"));

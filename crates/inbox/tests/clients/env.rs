@@ -1,10 +1,10 @@
-//! One test's database, quorum queue and parking queue.
+//! One test's database, quorum queue and queue for dead letters.
 
 use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
 use postrider_inbox::INBOX_SQL;
-use testenv::consumer::{Delivery, Message, Properties, Queue, QueueKind, Value, publish};
+use testenv::consumer::{Message, Properties, Queue, QueueKind, Value, publish};
 use testenv::{Addresses, LIMIT, Pair, PostgresOptions, RabbitMqOptions, Scope, Sql, Worker, eventually};
 use tokio::sync::OnceCell;
 
@@ -59,6 +59,11 @@ const SCHEMA: &str = "
         return 0;
     end $$;
     grant all on report, card_service, handled, handled_position_seq, flaky_calls, conflict_calls to public";
+
+/// Lists the deferred messages, such as `E-1 stopped poison, E-2 blocked`.
+pub(crate) const STORED: &str =
+    "select string_agg(concat_ws(' ', coalesce(message_id, '-'), state, reason), ', ' order by number)
+    from postrider.inbox_deferred";
 
 pub(crate) struct TestEnv {
     pub(crate) scope: Scope,
@@ -179,15 +184,17 @@ impl TestEnv {
         .await
     }
 
-    /// Takes the next parked message and checks its id and reason.
-    pub(crate) async fn expect_parked(&self, id: &str, reason: &str) -> Result<Delivery> {
-        let parked = self.parking.wait_take(LIMIT).await.with_context(|| format!("park {id:?}"))?;
-        assert_eq!(
-            (parked.message_id(), parked.text("inbox_parked_reason")),
-            (id, Some(reason)),
-            "{parked:?}"
-        );
-        Ok(parked)
+    /// Waits until [`STORED`] returns this text.
+    pub(crate) async fn wait_stored(&self, expected: &str) -> Result<()> {
+        let result = self.wait_until(&format!("select coalesce(({STORED}), '') = '{expected}'")).await;
+        let found = self.text(STORED).await?;
+        result.with_context(|| format!("the stored messages are: {found}"))
+    }
+
+    /// Waits for these deferred messages, and then discards them.
+    pub(crate) async fn discard_stored(&self, expected: &str) -> Result<()> {
+        self.wait_stored(expected).await?;
+        self.execute("select postrider.inbox_discard(number) from postrider.inbox_deferred").await
     }
 
     /// Forgets all messages, so that the next part of a scenario can use the same idle consumer and the same ids.
@@ -209,7 +216,7 @@ impl TestEnv {
         Ok(())
     }
 
-    /// Checks which ids were handled, in order and separated by spaces, and that nothing else was parked.
+    /// Checks which ids were handled, in order and separated by spaces.
     ///
     /// The marker sent here has the aggregate of [`message`], so it is handled after all earlier messages.
     pub(crate) async fn expect_handled(&self, ids: &str) -> Result<()> {
@@ -219,8 +226,6 @@ impl TestEnv {
         self.wait_until("select count(*) > 0 from handled where id = 'marker'").await?;
         let handled = "select string_agg(id, ' ' order by position) from handled where id <> 'marker'";
         assert_eq!(self.text(handled).await?, ids);
-        let parked = self.parking.take().await?;
-        assert!(parked.is_none(), "unexpectedly parked: {parked:?}");
         Ok(())
     }
 }

@@ -64,7 +64,6 @@ fn plain(id: &str, body: &str) -> Message {
 
 async fn check(language: Language, heading: &str, encode: fn(&str, &str) -> Message) -> Result<()> {
     let example = language.example(heading)?;
-    assert!(example.defers(), "the example for {heading} must set retry_for");
     let project = Project::build(language, &heading.replace(' ', "-"), example).await?;
     let start = |env: &TestEnv, database: &Link| {
         env.start_example(project.program(&project.example.run), &database.through(&env.database_url()))

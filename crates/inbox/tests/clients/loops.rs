@@ -1,7 +1,7 @@
 //! Starts and stops the consumer loop of any language.
 //!
-//! Each library has a *driver*: a consumer named `report-worker` that checks sequence numbers, allows three
-//! attempts and takes [`DriverSettings`] from environment variables. On SIGTERM it stops the loop and prints
+//! Each library has a *driver*: a consumer named `report-worker` that checks sequence numbers, makes three
+//! attempts in place and takes [`DriverSettings`] from environment variables. On SIGTERM it stops the loop and prints
 //! `driver stopped`. Its handler calls the SQL function `handle(id, type, tenant header, body, correlation id)`,
 //! and misbehaves for these message types:
 //!
@@ -26,11 +26,10 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
-use testenv::{Direction, LIMIT, Link, Pooler, Protocol, Worker, eventually};
-use tokio::sync::watch;
-use tokio::time::{sleep, timeout};
+use testenv::{LIMIT, Link, Pooler, Protocol, Worker, eventually};
+use tokio::time::sleep;
 
-use crate::env::{PASSWORD, Program, TestEnv, typed};
+use crate::env::{PASSWORD, Program, TestEnv};
 use crate::modes::{Mode, Variant};
 use crate::project::{Language, Project, run};
 use crate::rust_driver::{DriverSettings, RustDriver};
@@ -77,19 +76,9 @@ impl Subject {
         Ok(Self { kind, mode: Mode::choose(scenario, kind as usize)? })
     }
 
-    /// The same loop without `retry_for`.
-    pub(crate) fn parking(self) -> Self {
-        Self { mode: Mode { defers: false, ..self.mode }, ..self }
-    }
-
-    /// The same loop with a `retry_for` of one day.
-    pub(crate) fn deferring(self) -> Self {
-        Self { mode: Mode { defers: true, ..self.mode }, ..self }
-    }
-
     /// The same loop with this many workers, and a transaction for each message.
     pub(crate) fn with_workers(self, workers: usize) -> Self {
-        Self { mode: Mode { workers, batch_size: 1, prefetch: 32, ..self.mode }, ..self }
+        Self { mode: Mode { workers, batch_size: 1, ..self.mode }, ..self }
     }
 
     pub(crate) async fn start(self, env: &TestEnv) -> Result<Consumer> {
@@ -117,19 +106,20 @@ impl Subject {
         port: u16,
         adjust: impl FnOnce(&mut DriverSettings),
     ) -> Result<Consumer> {
-        let Mode { workers, batch_size, prefetch, defers, .. } = self.mode;
+        let Mode { workers, batch_size, prefetch, variant, .. } = self.mode;
+        // The latest release needs two options to behave as today's loops do.
+        let is_released = matches!(variant, Variant::Released);
         let database = Link::start(port, Protocol::Postgres)?;
         let broker = Link::start(env.scope.addresses().rabbitmq_port, Protocol::Amqp)?;
         let mut settings = DriverSettings {
             queue: env.queue.name().to_owned(),
             database_url: database.through(&env.database_url()),
             amqp_url: broker.through(env.queue.url()),
-            prefetch,
-            early_wait: Duration::from_millis(200),
+            prefetch: if is_released && prefetch == 0 { 64 } else { prefetch },
             workers,
             batch_size,
             batch_wait: Duration::from_millis(10),
-            retry_for: defers.then_some(Duration::from_secs(24 * 3600)),
+            retry_for: is_released.then_some(Duration::from_secs(24 * 3600)),
             partitions: 0,
             statement_timeout: None,
             variable: None,
@@ -173,7 +163,8 @@ impl Subject {
             .env("DATABASE_URL", settings.database_url)
             .env("AMQP_URL", settings.amqp_url)
             .env("PREFETCH", settings.prefetch.to_string())
-            .env("EARLY_WAIT_MS", settings.early_wait.as_millis().to_string())
+            // Only the drivers of 0.13.0 read this variable.
+            .env("EARLY_WAIT_MS", "200")
             .env("RETRY_FOR_MS", settings.retry_for.unwrap_or_default().as_millis().to_string())
             .env("PARTITIONS", settings.partitions.to_string())
             .env(
@@ -209,21 +200,6 @@ impl Consumer {
             Ok((self.broker.connections().await? > 0).then_some(()))
         })
         .await
-    }
-
-    /// Deletes the parking queue, sends the poison message `E-1`, and waits until parking has failed twice.
-    /// The second attempt shows that the loop has dealt with the first failure.
-    pub(crate) async fn send_unparkable(&self, env: &TestEnv) -> Result<()> {
-        let (counter, mut returns) = watch::channel(0_u32);
-        // The predicate only counts `basic.return` frames and never cuts.
-        let _armed = self.broker.cut_inside_frame(Direction::ToClient, move |frame| {
-            counter.send_modify(|count| *count += u32::from(frame.is_method(60, 50)));
-            false
-        });
-        env.parking.delete().await?;
-        env.send([typed("E-1", "poison")]).await?;
-        timeout(LIMIT, returns.wait_for(|count| *count >= 2)).await.context("wait for two returns")??;
-        Ok(())
     }
 
     /// Waits until the driver has printed a line that contains `text`.

@@ -107,11 +107,6 @@ impl Example {
         ensure!(!example.run.is_empty(), "{heading} in {page} has no example");
         Ok(example)
     }
-
-    /// Whether the example sets `retry_for`, in the spelling of any language.
-    pub(crate) fn defers(&self) -> bool {
-        self.files.iter().any(|(_, code)| code.to_lowercase().replace('_', "").contains("retryfor"))
-    }
 }
 
 /// A temporary folder with a copy of one library in `clients/` and the user's project in `project/`.

@@ -8,8 +8,9 @@
 //! | `--modes` | The rates with workers and with batches |
 //! | `--replicas` | The rates of one and four replicas of the first loop |
 //! | `--deferred` | The rate of retries and the peak memory, with few and with many deferred messages |
+//! | `--defaults` | The rates with default settings, compared with the latest release |
 //!
-//! The first three parts run by default. Every loop has `retry_for`, and every commit is flushed to disk. Variants
+//! The first three parts run by default. Every commit is flushed to disk. Variants
 //! that are compared alternate, so that a change of the machine's speed affects all of them.
 
 #![expect(dead_code, reason = "the modules are shared with the conformance tests")]
@@ -29,14 +30,14 @@ use anyhow::{Context as _, Result, bail};
 use env::{TestEnv, aggregate, typed};
 use futures_util::future::try_join_all;
 use loops::{Consumer, Driver, Loop, Subject};
-use modes::Mode;
+use modes::{Mode, Variant};
 use project::{Language, Project};
 use rust_driver::DriverSettings;
 use testenv::consumer::{Message, Publisher};
 use testenv::relay::Usage;
 use testenv::{Pair, PostgresOptions, RabbitMqOptions};
 
-const PLAIN: Mode = Mode { prefetch: 32, defers: true, ..Mode::SINGLE };
+const PLAIN: Mode = Mode { prefetch: 32, ..Mode::SINGLE };
 const WORKERS: Mode = Mode { workers: 8, prefetch: 64, ..PLAIN };
 const BATCHES: Mode = Mode { batch_size: 16, ..PLAIN };
 const PARTITIONS: u16 = 16;
@@ -61,7 +62,10 @@ async fn main() -> Result<()> {
             "--modes" => compare_modes(&servers, &chosen).await?,
             "--replicas" => compare_replicas(&servers, chosen[0]).await?,
             "--deferred" => compare_retries(&servers, &chosen).await?,
-            _ => bail!("unknown part {part}: choose from --cost, --modes, --replicas and --deferred"),
+            "--defaults" => compare_defaults(&servers, &chosen).await?,
+            _ => bail!(
+                "unknown part {part}: choose from --cost, --modes, --replicas, --deferred and --defaults"
+            ),
         }
     }
     Ok(())
@@ -85,7 +89,7 @@ async fn compare_costs(servers: &Pair, loops: &[Loop]) -> Result<()> {
                 cost_of_loop(servers, Subject { kind, mode: BATCHES }, 4000).await?,
             ]);
         }
-        for (row, name) in ["handwritten", "`retry_for`", "batches of 16"].into_iter().enumerate() {
+        for (row, name) in ["handwritten", "library", "batches of 16"].into_iter().enumerate() {
             let total = |costs: [f64; 3]| costs.iter().sum::<f64>();
             let [client, postgres, broker] =
                 [0, 1, 2].map(|column| median(rounds.iter().map(|round| round[row][column])));
@@ -148,6 +152,33 @@ async fn compare_modes(servers: &Pair, loops: &[Loop]) -> Result<()> {
             rates.push(format!("{:.0}", rate(&env, messages / 5, messages).await?));
         }
         println!("| {kind:?} | {} |", rates.join(" | "));
+    }
+    Ok(())
+}
+
+/// The release's Rust library is left out, because its driver would have to be compiled into this program.
+async fn compare_defaults(servers: &Pair, loops: &[Loop]) -> Result<()> {
+    const MESSAGES: u32 = 800;
+    let title = format!("Messages per second with default settings, as medians of {COST_ROUNDS} rounds");
+    print_head(&title, &["Loop", "Latest release", "This version", "Ratio"]);
+    for &kind in loops.iter().filter(|&&kind| kind != Loop::Rust) {
+        let measure = async |variant| {
+            let env = with_backlog(servers, "placed", MESSAGES).await?;
+            let subject = Subject { kind, mode: Mode { variant, ..Mode::SINGLE } };
+            let adjust = |settings: &mut DriverSettings| {
+                (settings.database_url, settings.amqp_url) = (env.database_url(), env.scope.amqp_url());
+                (settings.retry_for, settings.prefetch) = (None, 0);
+            };
+            let _consumer = subject.start_with(&env, adjust).await?;
+            rate(&env, MESSAGES / 4, MESSAGES).await
+        };
+        let mut rounds = Vec::new();
+        for _ in 0..COST_ROUNDS {
+            rounds.push([measure(Variant::Released).await?, measure(Variant::Plain).await?]);
+        }
+        let [old, new] = [0, 1].map(|column| median(rounds.iter().map(|round| round[column])));
+        let ratio = median(rounds.iter().map(|[old, new]| new / old));
+        println!("| {kind:?} | {old:.0} | {new:.0} | {ratio:.2} |");
     }
     Ok(())
 }

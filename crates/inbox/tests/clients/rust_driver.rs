@@ -30,10 +30,10 @@ pub(crate) struct DriverSettings {
     pub(crate) amqp_url: String,
     /// 0 selects the default of the library.
     pub(crate) prefetch: u16,
-    pub(crate) early_wait: Duration,
     pub(crate) workers: usize,
     pub(crate) batch_size: usize,
     pub(crate) batch_wait: Duration,
+    /// `None` selects the default of the library.
     pub(crate) retry_for: Option<Duration>,
     /// 0 consumes a plain queue.
     pub(crate) partitions: u16,

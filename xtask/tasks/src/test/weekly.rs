@@ -33,16 +33,17 @@ const WEEKLY: &[&str] = &[
     // These tests run every adapter with each of its drivers behind PgBouncer and Pgpool-II, and through a restart.
     // CI runs three of them without the restart.
     "inbox/clients conformance::poolers::every_",
-    // These tests take the database away from four competing replicas. CI does so for an active consumer and its standby.
+    // This test takes the database away from four competing replicas. CI does so for an active consumer and its standby.
     "inbox/clients conformance::all::an_outage_of_competing_replicas",
-    // This test keeps the database away from a standby and from an idle consumer for 100 seconds. CI does so for 25 seconds.
+    // This test keeps the database away from a standby for 100 seconds. CI does so for 25 seconds.
     "inbox/clients conformance::all::a_long_outage_blocks_no_standby",
+    // This test crashes each loop about thirty times. CI checks that a message is stored before the delivery limit.
+    "inbox/clients conformance::all::many_crashes",
     // These tests take every consumer loop and adapter through all faults under traffic. CI spreads the faults over the loops.
     EXCLUSIVE,
     // This test takes a node away from the RabbitMQ cluster of several replicas. CI runs the replicas on a single node.
     "inbox/clients conformance::replicas::a_cluster",
-    // These tests repeat scenarios in the complement of each loop's mode. CI runs them in one mode for each loop, and runs the
-    // crashes with `retry_for`.
+    // These tests repeat scenarios in the complement of each loop's mode. CI runs them in one mode for each loop.
     "inbox/clients conformance::complement::",
     // This test keeps a synchronous standby away for three minutes. CI makes the same checks for 40 seconds.
     "inbox/clients conformance::synchronous_commit::sessions_stay_bounded",

@@ -57,9 +57,7 @@ def consume(
         raise TypeError("the handler is asynchronous: use postrider.aio.consume")
     stop = stop or threading.Event()
     new_scheduler = partial(Scheduler, workers, batch_size, batch_wait, prefetch)
-    source = Queue(
-        amqp_url, queue, new_scheduler().prefetch, Partitions(queue, partitions)
-    )
+    source = Queue(amqp_url, queue, new_scheduler().prefetch, Partitions(queue, partitions))
     outage = Outage(f"cannot consume from {queue}")
     processor = Processor(
         inbox,

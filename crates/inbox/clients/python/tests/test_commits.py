@@ -145,7 +145,9 @@ class OtherAdapters(Quiet):
         self.adapter = Handwritten(psycopg.connect(URL, autocommit=True))
         self.addCleanup(self.adapter.connection.close)
         self.consumer = str(uuid4())
-        self.processor = Processor(self.consumer, None, ONCE, database=self.adapter, retry_for=timedelta(days=1))
+        self.processor = Processor(
+            self.consumer, None, ONCE, database=self.adapter, retry_for=timedelta(days=1)
+        )
         self.addCleanup(self.processor.close)
 
     def test_a_commit_that_was_a_rollback_is_a_failure(self) -> None:

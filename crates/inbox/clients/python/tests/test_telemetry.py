@@ -33,7 +33,9 @@ def message(correlation_id=None, **fields):
 
 class Exporters(unittest.TestCase):
     def processor(self, consumer):
-        processor = Processor(consumer, URL, postrider.Limits(attempts=1), retry_for=timedelta(days=1), queue="q")
+        processor = Processor(
+            consumer, URL, postrider.Limits(attempts=1), retry_for=timedelta(days=1), queue="q"
+        )
         self.addCleanup(processor.close)
         return processor
 

@@ -152,8 +152,7 @@ impl Series {
         if let Ok(words) = std::env::var("TRAFFIC_FAULT") {
             faults.retain(|fault| words.split(',').any(|word| format!("{fault:?}").contains(word)));
         }
-        let mode =
-            Mode { workers: WORKERS as usize, batch_size, prefetch: 32, pooled, defers: true, variant };
+        let mode = Mode { workers: WORKERS as usize, batch_size, prefetch: 32, pooled, variant };
         Self { subject: Subject { kind, mode }, faults }
     }
 

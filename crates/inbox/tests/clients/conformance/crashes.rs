@@ -6,19 +6,6 @@ use crate::env::{ORDERED, TestEnv, message};
 use crate::loops::Subject;
 
 pub(super) async fn kills_before_and_after_the_commit_leave_one_effect(subject: Subject) -> Result<()> {
-    check_kills(subject.deferring()).await
-}
-
-pub(super) async fn order_survives_a_kill_and_a_shutdown(subject: Subject) -> Result<()> {
-    check_order(subject.deferring()).await
-}
-
-pub(super) async fn kills_and_a_shutdown_are_safe_without_retry_for(subject: Subject) -> Result<()> {
-    check_kills(subject.parking()).await?;
-    check_order(subject.parking()).await
-}
-
-async fn check_kills(subject: Subject) -> Result<()> {
     let env = TestEnv::new().await?;
     let blocker = env.block_handler().await?;
     let consumer = subject.start(&env).await?;
@@ -45,17 +32,8 @@ async fn check_kills(subject: Subject) -> Result<()> {
     env.expect_handled("E-1").await
 }
 
-pub(super) async fn a_kill_before_parking_loses_nothing(subject: Subject) -> Result<()> {
-    let env = TestEnv::new().await?;
-    let consumer = subject.parking().start(&env).await?;
-    consumer.send_unparkable(&env).await?;
-    drop(consumer);
-    assert_eq!(env.queue.left().await?, 1);
-    Ok(())
-}
-
 /// A standby process takes over twice, each time while the active one holds prefetched messages.
-async fn check_order(subject: Subject) -> Result<()> {
+pub(super) async fn order_survives_a_kill_and_a_shutdown(subject: Subject) -> Result<()> {
     let env = TestEnv::with_queue(ORDERED).await?;
     env.execute("alter table handled add slow text default pg_sleep(0.01)::text").await?;
     let start = async || subject.start_with(&env, |settings| settings.prefetch = 8).await;

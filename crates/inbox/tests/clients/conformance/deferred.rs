@@ -1,4 +1,4 @@
-//! With `retry_for`, a message that fails is stored and retried, and its aggregate stays in order.
+//! A message that fails is stored and retried, and its aggregate stays in order.
 
 use std::time::Duration;
 
@@ -7,23 +7,9 @@ use testenv::consumer::{Message, Properties, Queue, QueueKind, Value, publish};
 use testenv::{LIMIT, eventually};
 
 use super::round_trips;
-use crate::env::{TestEnv, aggregate, message, text_header, typed};
+use crate::env::{STORED, TestEnv, aggregate, message, text_header, typed};
 use crate::loops::{Consumer, Subject};
 use crate::modes::Mode;
-
-const STORED: &str =
-    "select string_agg(concat_ws(' ', coalesce(message_id, '-'), state, reason), ', ' order by number)
-    from postrider.inbox_deferred";
-
-async fn start(subject: Subject, env: &TestEnv) -> Result<Consumer> {
-    subject.deferring().start(env).await
-}
-
-async fn wait_stored(env: &TestEnv, expected: &str) -> Result<()> {
-    let result = env.wait_until(&format!("select coalesce(({STORED}), '') = '{expected}'")).await;
-    let found = env.text(STORED).await?;
-    result.with_context(|| format!("the stored messages are: {found}"))
-}
 
 /// Calls `inbox_retry` or `inbox_discard` for the first stored message with this id.
 async fn decide(env: &TestEnv, function: &str, id: &str) -> Result<String> {
@@ -60,12 +46,12 @@ pub(super) async fn check_outage(subject: Subject) -> Result<()> {
     };
     env.execute("update card_service set up = false").await?;
     env.send(events(1).chain(events(2))).await?;
-    let consumer = start(subject, &env).await?;
+    let consumer = subject.start(&env).await?;
     env.wait_until("select count(*) >= 3 from postrider.inbox_deferred").await?;
     kill(consumer).await?;
 
     // The other orders complete during the outage, and nothing stays in the queue.
-    let consumer = start(subject, &env).await?;
+    let consumer = subject.start(&env).await?;
     env.send(events(1).chain(events(3))).await?;
     env.wait_handled(30).await?;
     env.wait_until("select count(*) = 30 from postrider.inbox_deferred").await?;
@@ -77,13 +63,12 @@ pub(super) async fn check_outage(subject: Subject) -> Result<()> {
     env.wait_blocked(1).await?;
     kill(consumer).await?;
     blocker.batch_execute("commit").await?;
-    let _consumer = start(subject, &env).await?;
+    let _consumer = subject.start(&env).await?;
     env.wait_handled(60).await?;
-    wait_stored(&env, "").await?;
+    env.wait_stored("").await?;
     let orders = "select concat_ws(' ', count(*), string_agg(distinct steps, ', '))
         from (select string_agg(split_part(id, '-', 2), '' order by position) as steps from handled group by tenant) orders";
     assert_eq!(env.text(orders).await?, "20 123", "{subject:?}");
-    assert_eq!(env.parking.depth().await?, 0);
     Ok(())
 }
 
@@ -92,8 +77,8 @@ async fn check_outage_in_every_mode(subject: Subject, pooled: bool) -> Result<()
         let subject = Subject { mode: Mode { pooled, ..mode }, ..subject };
         check_outage(subject).await.with_context(|| format!("{subject:?}"))
     };
-    let defaults = Mode { prefetch: 0, ..Mode::SINGLE };
-    tokio::try_join!(run(defaults), run(Mode { workers: 4, ..Mode::WORKERS }), run(Mode::BATCHES)).map(drop)
+    tokio::try_join!(run(Mode::SINGLE), run(Mode { workers: 4, ..Mode::WORKERS }), run(Mode::BATCHES))
+        .map(drop)
 }
 
 pub(super) async fn deferred_messages_keep_their_order_through_an_outage(subject: Subject) -> Result<()> {
@@ -106,8 +91,6 @@ pub(super) async fn deferred_messages_keep_their_order_through_a_pooler(subject:
 
 pub(super) async fn deferred_messages_stop_for_an_operator(subject: Subject) -> Result<()> {
     let env = TestEnv::new().await?;
-    // The loop must not need the parking queue.
-    env.parking.delete().await?;
     env.execute("update card_service set up = false; alter role ROLE set default_transaction_isolation = serializable")
         .await?;
     let consumer = subject.start_with(&env, |it| it.retry_for = Some(Duration::from_secs(1))).await?;
@@ -130,7 +113,7 @@ pub(super) async fn deferred_messages_stop_for_an_operator(subject: Subject) -> 
     for (messages, expected) in steps {
         env.send(messages).await?;
         stored.push(expected);
-        wait_stored(&env, &stored.join(", ")).await?;
+        env.wait_stored(&stored.join(", ")).await?;
     }
     env.wait_handled(3).await?;
     consumer.wait_line("outcome bad stopped").await?;
@@ -150,7 +133,7 @@ pub(super) async fn deferred_messages_stop_for_an_operator(subject: Subject) -> 
     env.wait_handled(8).await?;
     env.send([bad]).await?;
     consumer.wait_line("outcome bad duplicate").await?;
-    wait_stored(&env, "E-1 stopped mismatch, - stopped invalid, - stopped invalid").await?;
+    env.wait_stored("E-1 stopped mismatch, - stopped invalid, - stopped invalid").await?;
     let handled = "select string_agg(id, ' ' order by position) from handled where type <> 'placed'";
     assert_eq!(env.text(handled).await?, "first second third charge cancel good");
 
@@ -170,7 +153,7 @@ pub(super) async fn deferred_messages_look_like_the_first_delivery_and_then_cost
 ) -> Result<()> {
     let env = TestEnv::new().await?;
     env.queue.bind("amq.topic", env.queue.name()).await?;
-    let consumer = start(Subject { mode: Mode::SINGLE, ..subject }, &env).await?;
+    let consumer = Subject { mode: Mode::SINGLE, ..subject }.start(&env).await?;
     let text = |text: &str| Some(text.to_owned());
     let properties = Properties {
         content_encoding: text("identity"),
@@ -206,7 +189,7 @@ pub(super) async fn deferred_messages_look_like_the_first_delivery_and_then_cost
     );
     assert_eq!(env.text("select body from handled").await?, r"\x00ff22");
 
-    wait_stored(&env, "").await?;
+    env.wait_stored("").await?;
     let expected = round_trips::expected(subject);
     assert_eq!(round_trips::count(&env, &consumer.database, expected).await?, expected, "{subject:?}");
     Ok(())
@@ -214,53 +197,43 @@ pub(super) async fn deferred_messages_look_like_the_first_delivery_and_then_cost
 
 /// The failure also rolls back the earlier messages of the batch, which must not end up behind it or become stale.
 pub(super) async fn a_failure_in_a_batch_keeps_its_predecessors_first(subject: Subject) -> Result<()> {
-    let check = async |defers: bool| {
-        let env = TestEnv::new().await?;
-        let subject = Subject { mode: Mode { batch_size: 3, defers, ..Mode::BATCHES }, ..subject };
-        let _consumer = subject.start_with(&env, |it| it.batch_wait = LIMIT).await?;
-        for has_numbers in [true, false] {
-            // The handler then fails only once.
-            env.execute("select nextval('flaky_calls')").await?;
-            let messages = (1..).zip([message("a"), typed("b", "flaky"), message("c")]);
-            env.send(
-                messages.map(|(seq, message)| if has_numbers { numbered(message, seq) } else { message }),
-            )
+    let env = TestEnv::new().await?;
+    let subject = Subject { mode: Mode { batch_size: 3, ..Mode::BATCHES }, ..subject };
+    let _consumer = subject.start_with(&env, |it| it.batch_wait = LIMIT).await?;
+    for has_numbers in [true, false] {
+        // The handler then fails only once.
+        env.execute("select nextval('flaky_calls')").await?;
+        let messages = (1..).zip([message("a"), typed("b", "flaky"), message("c")]);
+        env.send(messages.map(|(seq, message)| if has_numbers { numbered(message, seq) } else { message }))
             .await?;
-            env.wait_until("select count(*) > 0 from handled where id = 'c'").await?;
-            let handled = env.text("select string_agg(id, ' ' order by position) from handled").await?;
-            assert_eq!(handled, "a b c", "{subject:?}");
-            env.reset().await?;
-        }
-        anyhow::Ok(())
-    };
-    tokio::try_join!(check(true), check(false)).map(drop)
+        env.wait_until("select count(*) > 0 from handled where id = 'c'").await?;
+        let handled = env.text("select string_agg(id, ' ' order by position) from handled").await?;
+        assert_eq!(handled, "a b c", "{subject:?}");
+        env.reset().await?;
+    }
+    Ok(())
 }
 
-/// Nobody retries a deferred message after the application has dropped `retry_for` or renamed its queue.
+/// Nobody retries a deferred message after the application has renamed its queue.
 pub(super) async fn stranded_messages_are_reported_at_the_start(subject: Subject) -> Result<()> {
     let env = TestEnv::new().await?;
-    let consumer = start(subject, &env).await?;
+    let consumer = subject.start(&env).await?;
     env.send([typed("E-1", "fail")]).await?;
-    wait_stored(&env, "E-1 retrying failed").await?;
+    env.wait_stored("E-1 retrying failed").await?;
     consumer.stop().await?;
 
     let renamed = Queue::declare(env.queue.url(), &env.scope.named("new"), QueueKind::Quorum, &[]).await?;
-    for (subject, queue, argument) in [
-        (subject.parking(), &env.queue, "null".to_owned()),
-        (subject.deferring(), &renamed, format!("'{}'", renamed.name())),
-    ] {
-        let warning =
-            env.text(&format!("select postrider.inbox_stranded('report-worker', {argument})")).await?;
-        assert!(!warning.is_empty());
-        let consumer = subject.start_with(&env, |it| queue.name().clone_into(&mut it.queue)).await?;
-        consumer.wait_logged(&warning).await?;
-        // The loop works nevertheless, and does not repeat the warning when it reconnects.
-        consumer.wait_status("ready").await?;
-        consumer.broker.cut().await?;
-        publish(queue.url(), "", queue.name(), vec![of("other", queue.name(), "good")]).await?;
-        consumer.wait_line(&format!("outcome {} process", queue.name())).await?;
-        assert_eq!(consumer.count_logged(&warning), 1, "{subject:?}");
-    }
+    let name = renamed.name();
+    let warning = env.text(&format!("select postrider.inbox_stranded('report-worker', '{name}')")).await?;
+    assert!(!warning.is_empty());
+    let consumer = subject.start_with(&env, |it| name.clone_into(&mut it.queue)).await?;
+    consumer.wait_logged(&warning).await?;
+    // The loop works nevertheless, and does not repeat the warning when it reconnects.
+    consumer.wait_status("ready").await?;
+    consumer.broker.cut().await?;
+    publish(renamed.url(), "", name, vec![of("other", "E-2", "good")]).await?;
+    consumer.wait_line("outcome E-2 process").await?;
+    assert_eq!(consumer.count_logged(&warning), 1, "{subject:?}");
     Ok(())
 }
 
@@ -271,7 +244,7 @@ pub(super) async fn deferred_messages_are_limited(subject: Subject) -> Result<()
          insert into postrider.inbox_limit (consumer, messages) values ('report-worker', 2)",
     )
     .await?;
-    let consumer = start(subject, &env).await?;
+    let consumer = subject.start(&env).await?;
     env.send([typed("a", "card"), message("b"), message("c"), message("d")]).await?;
     consumer.wait_line("status full").await?;
     assert_eq!(env.text(STORED).await?, "a retrying failed, b blocked");
@@ -292,7 +265,7 @@ pub(super) async fn check_crashes(subject: Subject) -> Result<()> {
     let run_until_stopped = async || {
         // The first delivery and an attempt beside other handlers are not counted.
         for crashes in 0..=5 {
-            let mut consumer = start(subject, &env).await?;
+            let mut consumer = subject.start(&env).await?;
             let stopped = eventually("a crash or a stopped message", LIMIT, async || {
                 let stopped = env.text(STORED).await? == EXPECTED;
                 Ok((stopped || consumer.has_crashed()?).then_some(stopped))
@@ -320,15 +293,15 @@ pub(super) async fn check_crashes(subject: Subject) -> Result<()> {
 async fn check_frozen_retry(subject: Subject) -> Result<()> {
     let env = TestEnv::new().await?;
     env.execute("update card_service set up = false").await?;
-    let first = start(subject, &env).await?;
+    let first = subject.start(&env).await?;
     env.send([typed("E-1", "card")]).await?;
-    wait_stored(&env, "E-1 retrying failed").await?;
+    env.wait_stored("E-1 retrying failed").await?;
     let blocker = env.block_handler().await?;
     env.execute("update card_service set up = true").await?;
     env.wait_blocked(1).await?;
     first.freeze()?;
     blocker.batch_execute("commit").await?;
-    let _second = start(subject, &env).await?;
+    let _second = subject.start(&env).await?;
     env.wait_handled(1).await?;
-    wait_stored(&env, "").await
+    env.wait_stored("").await
 }

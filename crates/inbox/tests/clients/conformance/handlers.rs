@@ -7,7 +7,7 @@ use testenv::consumer::{Message, Queue, QueueKind, Value};
 use testenv::{LIMIT, eventually};
 use tokio::time::sleep;
 
-use crate::env::{TestEnv, aggregate, message, typed};
+use crate::env::{STORED, TestEnv, aggregate, message, typed};
 use crate::loops::Subject;
 
 fn sleeping(id: &str, milliseconds: u32) -> Message {
@@ -25,7 +25,7 @@ async fn wait_running(env: &TestEnv, call: u32) -> Result<()> {
     .await
 }
 
-pub(super) async fn a_message_that_crashes_the_process_is_parked_and_no_other(
+pub(super) async fn a_message_that_crashes_the_process_is_stopped_and_no_other(
     subject: Subject,
 ) -> Result<()> {
     let env = TestEnv::new().await?;
@@ -34,25 +34,21 @@ pub(super) async fn a_message_that_crashes_the_process_is_parked_and_no_other(
     // Two crashes are not counted: that of the first delivery, and one beside other handlers.
     let mut crashes = 0;
     let _consumer = loop {
-        let mut consumer =
-            subject.parking().start_with(&env, |it| (it.prefetch, it.workers) = (8, 8)).await?;
-        let parked = eventually("a crash or a parked message", LIMIT, async || {
+        let mut consumer = subject.start_with(&env, |it| (it.prefetch, it.workers) = (8, 8)).await?;
+        let stopped = eventually("a crash or a stopped message", LIMIT, async || {
             let died = consumer.has_crashed()?;
-            let parked = env.parking.depth().await? > 0;
-            Ok((died || parked).then_some(parked))
+            let stopped = env.text(STORED).await? == "E-1 stopped crashed";
+            Ok((died || stopped).then_some(stopped))
         });
-        if parked.await? {
+        if stopped.await? {
             break consumer;
         }
         crashes += 1;
         assert!(crashes <= 5, "{subject:?}");
     };
-    let parked = env.expect_parked("E-1", "exhausted").await?;
-    assert_eq!(parked.headers.get("inbox_parked_attempts"), Some(&Value::Int(3)));
     env.wait_handled(1).await?;
-    let rows = "select string_agg(concat_ws(' ', message_id, status, attempts, last_error ~ 'crashed'), ', '
-            order by attempts) from postrider.inbox";
-    assert_eq!(env.text(rows).await?, "innocent completed 1, E-1 failed 3 t");
+    let rows = "select string_agg(concat_ws(' ', message_id, status, attempts), ', ') from postrider.inbox";
+    assert_eq!(env.text(rows).await?, "innocent completed 1");
     Ok(())
 }
 
@@ -139,7 +135,6 @@ pub(super) async fn a_second_broker_url_works(subject: Subject) -> Result<()> {
     down.refuse().await?;
     let blocker = env.block_handler().await?;
     let consumer = subject
-        .parking()
         .start_with(&env, |it| it.amqp_url = format!("{},{}", down.through(env.queue.url()), it.amqp_url))
         .await?;
     env.send([message("E-1")]).await?;
@@ -152,7 +147,7 @@ pub(super) async fn a_second_broker_url_works(subject: Subject) -> Result<()> {
 
 pub(super) async fn an_error_leaves_no_row_data_in_the_log_or_the_inbox(subject: Subject) -> Result<()> {
     let env = TestEnv::new().await?;
-    let consumer = subject.deferring().start(&env).await?;
+    let consumer = subject.start(&env).await?;
     env.send([typed("E-1", "fail")]).await?;
     consumer.wait_logged("out of stock").await?;
     env.wait_until("select count(last_error) = 1 from postrider.inbox_deferred").await?;

@@ -35,7 +35,6 @@ impl Partitioned {
 
     async fn start_replica(&self, subject: Subject) -> Result<Consumer> {
         let replica = subject
-            .deferring()
             .start_with(&self.env, |it| {
                 it.partitions = PARTITIONS;
                 it.statement_timeout = Some(SHORT_TIMEOUT);
@@ -110,41 +109,8 @@ pub(super) async fn a_replica_without_its_database_gives_up_its_partitions(subje
     queue.env.expect_no_failure().await
 }
 
-/// The queue drops a message that is returned twice. The standby has no message that would show it the outage.
-pub(super) async fn an_outage_of_all_replicas_uses_one_delivery(subject: Subject) -> Result<()> {
-    let arguments = [("x-single-active-consumer", Value::Bool(true)), ("x-delivery-limit", Value::Int(1))];
-    let env = TestEnv::with_queue(&arguments).await?;
-    let active = start(subject.parking(), &env).await?;
-    let standby = start(subject.parking(), &env).await?;
-    cut_off(&standby).await?;
-    cut_off(&active).await?;
-    env.send([message("E-1")]).await?;
-    active.wait_status("database").await?;
-    // A loop with messages leaves 10 to 12 seconds after its deadline. This is time enough to do so twice.
-    sleep(2 * (DEADLINE + Duration::from_secs(13))).await;
-    env.queue.wait_consumer().await?;
-    standby.wait_status("database").await?;
-
-    active.database.accept().await?;
-    standby.database.accept().await?;
-    env.expect_handled("E-1").await?;
-    active.wait_status("ready").await?;
-    standby.wait_status("ready").await?;
-    env.expect_no_failure().await
-}
-
-pub(super) async fn an_outage_of_competing_replicas_loses_no_message(subject: Subject) -> Result<()> {
-    cut_off_competing_replicas(subject.parking()).await
-}
-
-pub(super) async fn an_outage_of_competing_replicas_with_retry_for_loses_no_message(
-    subject: Subject,
-) -> Result<()> {
-    cut_off_competing_replicas(subject.deferring()).await
-}
-
 /// Every replica holds messages, and each that leaves passes its own to the others.
-async fn cut_off_competing_replicas(subject: Subject) -> Result<()> {
+pub(super) async fn an_outage_of_competing_replicas_loses_no_message(subject: Subject) -> Result<()> {
     let env = TestEnv::with_queue(&[("x-delivery-limit", Value::Int(3))]).await?;
     let mut replicas = Vec::new();
     for _ in 0..4 {
@@ -156,9 +122,6 @@ async fn cut_off_competing_replicas(subject: Subject) -> Result<()> {
     env.send((0..60).map(|number| alone(&format!("E-{number}"), "placed", "{}"))).await?;
     // This is time enough for each replica to leave in turn.
     sleep(4 * (DEADLINE + Duration::from_secs(13))).await;
-    if !subject.mode.defers {
-        env.queue.wait_consumer().await?;
-    }
     for replica in &replicas {
         replica.database.accept().await?;
     }

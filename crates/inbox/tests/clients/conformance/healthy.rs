@@ -84,7 +84,7 @@ async fn expect_one_run_each(env: &TestEnv, consumer: &Consumer, messages: u32) 
 pub(super) async fn short_statements_through_a_full_pooler_run_once(subject: Subject) -> Result<()> {
     let env = TestEnv::new().await?;
     let pooler = start_pooler(&env, 1).await?;
-    let consumer = start(subject.deferring().with_workers(1), &env, pooler.port()).await?;
+    let consumer = start(subject.with_workers(1), &env, pooler.port()).await?;
     let earlier = consumer.lines("status ").len();
     env.send([alone("E-1", "query", &["select pg_sleep(0.25)"; 100].join("\n"))]).await?;
     expect_one_run_each(&env, &consumer, 1).await?;
@@ -163,7 +163,7 @@ pub(super) async fn slow_retries_end_no_request_of_a_neighbour(subject: Subject)
     env.execute("alter table handled add constraint down check (false)").await?;
     let service = RemoteService::start(RETRIES).await?;
     let pooler = start_pooler(&env, RETRIES + FREE).await?;
-    let consumer = start(subject.deferring().with_workers(RETRIES), &env, pooler.port()).await?;
+    let consumer = start(subject.with_workers(RETRIES), &env, pooler.port()).await?;
     env.send((0..RETRIES).map(|number| service.message(&number.to_string()))).await?;
     env.wait_until(&format!("select count(*) = {RETRIES} from postrider.inbox_deferred")).await?;
     env.execute("alter table handled drop constraint down").await?;

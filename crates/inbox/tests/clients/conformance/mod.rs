@@ -3,8 +3,8 @@
 mod acknowledgements;
 mod catching_up;
 mod crashes;
+mod defaults;
 mod deferred;
-mod failures;
 mod handlers;
 mod handover;
 mod healthy;
@@ -56,9 +56,8 @@ macro_rules! suite {
 
 suite! {
     verdicts::copies_and_early_messages_are_handled_once,
-    verdicts::messages_that_cannot_be_handled_are_parked,
+    verdicts::messages_that_cannot_be_handled_are_stored,
     crashes::kills_before_and_after_the_commit_leave_one_effect,
-    crashes::a_kill_before_parking_loses_nothing,
     crashes::order_survives_a_kill_and_a_shutdown,
     sessions::role_defaults_are_overridden,
     sessions::a_transaction_pooler_works_and_keeps_no_state,
@@ -77,6 +76,12 @@ macro_rules! side_by_side {
 }
 
 side_by_side! {
+    defaults::with_one_worker_a_retry_runs_beside_no_other_call,
+    defaults::a_message_without_an_aggregate_keeps_its_place_for_some_attempts,
+    defaults::messages_near_the_delivery_limit_are_stored_before_an_attempt,
+    defaults::many_crashes_make_the_broker_drop_no_message,
+    defaults::the_default_prefetch_depends_on_no_option,
+    defaults::one_name_on_two_queues_loses_no_effect,
     deferred::deferred_messages_keep_their_order_through_an_outage,
     deferred::deferred_messages_keep_their_order_through_a_pooler,
     deferred::deferred_messages_stop_for_an_operator,
@@ -92,27 +97,22 @@ side_by_side! {
     status::the_status_says_why_a_loop_is_not_consuming,
     status::an_old_inbox_is_refused_until_it_is_upgraded,
     outages::a_database_outage_or_a_missing_inbox_costs_no_delivery,
-    outages::a_missing_parking_queue_costs_no_delivery,
     outages::a_long_database_outage_costs_one_delivery,
-    outages::a_long_parking_outage_costs_one_delivery,
     outages::a_deleted_queue_is_consumed_again_and_a_silent_broker_does_not_block_shutdown,
     outages::heartbeats_continue_during_a_long_handler_and_detect_a_silent_broker,
     sessions::a_frozen_database_is_an_outage,
     handover::a_hung_call_delays_only_its_aggregate_in_other_replicas,
     handover::a_replica_without_its_database_gives_up_its_partitions,
-    handover::an_outage_of_all_replicas_uses_one_delivery,
     handover::an_outage_of_competing_replicas_loses_no_message,
-    handover::an_outage_of_competing_replicas_with_retry_for_loses_no_message,
     handover::a_loop_subscribes_again_beside_a_running_call,
     standby::a_standby_that_recovers_first_takes_over,
-    standby::the_last_idle_consumer_keeps_its_queue,
     standby::an_idle_standby_without_its_database_leaves,
-    standby::a_long_outage_blocks_no_standby_and_deletes_no_queue,
+    standby::a_long_outage_blocks_no_standby,
     healthy::short_statements_through_a_full_pooler_run_once,
     healthy::slow_phases_run_once,
     healthy::a_busy_process_runs_each_handler_once,
     healthy::slow_retries_end_no_request_of_a_neighbour,
-    handlers::a_message_that_crashes_the_process_is_parked_and_no_other,
+    handlers::a_message_that_crashes_the_process_is_stopped_and_no_other,
     handlers::a_shutdown_during_a_handler_costs_no_attempt,
     handlers::a_frozen_process_is_replaced_and_a_slow_one_is_not,
     handlers::the_consumer_timeout_does_not_reorder_an_aggregate,
@@ -150,7 +150,8 @@ macro_rules! complement {
 // These scenarios work in any mode.
 complement! {
     verdicts::copies_and_early_messages_are_handled_once,
-    crashes::kills_and_a_shutdown_are_safe_without_retry_for,
+    crashes::kills_before_and_after_the_commit_leave_one_effect,
+    crashes::order_survives_a_kill_and_a_shutdown,
     sessions::role_defaults_are_overridden,
     sessions::a_transaction_pooler_works_and_keeps_no_state,
     status::the_status_says_why_a_loop_is_not_consuming,

@@ -132,7 +132,6 @@ async fn check_typescript_adapter(project: &Project, name: &str) -> Result<()> {
 
 /// Takes a built example through failures and a lost connection, and counts its requests for one message.
 pub(crate) async fn check_example(project: &Project, requests: usize) -> Result<()> {
-    let defers = project.example.defers();
     let env = TestEnv::for_examples(&[]).await?;
     env.admin.batch_execute(include_str!("../../../../../sql/schema.sql")).await?;
     env.execute(FAIL_TWICE).await?;
@@ -140,23 +139,18 @@ pub(crate) async fn check_example(project: &Project, requests: usize) -> Result<
     let mut example =
         env.start_example(project.program(&project.example.run), &database.through(&env.database_url()))?;
     env.send([message("E-1"), message("E-1"), message("E\0")]).await?;
-    let expect_rejected = async |id: &str, count: usize| {
-        if !defers {
-            return env.expect_parked(id, "poison").await.map(drop);
-        }
+    let expect_stopped = async |count: usize| {
         let stopped = "count(*) filter (where state = 'stopped')";
         env.wait_until(&format!(
             "select count(*) = {count} and {stopped} = {count} from postrider.inbox_deferred"
         ))
         .await
     };
-    expect_rejected("E\0", 1).await?;
+    expect_stopped(1).await?;
     env.wait_until("select counter > 0 from report").await?;
-    // A deferred message counts its attempts in its own row.
-    let attempts = if defers { 1 } else { 3 };
     let totals = "select concat_ws(' ', counter, (select count(*) from postrider.outbox),
         (select max(attempts) from postrider.inbox)) from report";
-    assert_eq!(env.text(totals).await?, format!("1 1 {attempts}"));
+    assert_eq!(env.text(totals).await?, "1 1 1");
     assert_eq!(env.text("select min(causation_id) from postrider.outbox").await?, "E-1");
 
     // Losing the connection in the handler costs no attempt, and the ORM's errors are understood.
@@ -168,8 +162,8 @@ pub(crate) async fn check_example(project: &Project, requests: usize) -> Result<
     env.execute("select pg_terminate_backend(pid, 60000) from pg_stat_activity where usename = 'ROLE'")
         .await?;
     blocker.batch_execute("commit").await?;
-    expect_rejected("leased", 2).await?;
-    assert_eq!(env.text(totals).await?, format!("2 2 {attempts}"));
+    expect_stopped(2).await?;
+    assert_eq!(env.text(totals).await?, "2 2 1");
     env.execute("select postrider.inbox_discard(number) from postrider.inbox_deferred").await?;
     assert_eq!(env.text("select attempts from postrider.inbox where message_id = 'E-2'").await?, "1");
 

@@ -39,14 +39,6 @@ pub(super) async fn a_database_outage_or_a_missing_inbox_costs_no_delivery(subje
     expect_first_attempt(&env, "first E-1 E-2").await
 }
 
-pub(super) async fn a_missing_parking_queue_costs_no_delivery(subject: Subject) -> Result<()> {
-    let (env, consumer) = started(subject.parking(), 0).await?;
-    consumer.send_unparkable(&env).await?;
-    sleep(OUTAGE).await;
-    restore_parking(&env).await?;
-    env.expect_handled("first").await
-}
-
 pub(super) async fn a_long_database_outage_costs_one_delivery(subject: Subject) -> Result<()> {
     let (env, consumer) = started(subject, 1).await?;
     env.execute("revoke postrider_consumer from ROLE").await?;
@@ -54,13 +46,6 @@ pub(super) async fn a_long_database_outage_costs_one_delivery(subject: Subject) 
     simulate_consumer_timeouts(&consumer).await?;
     env.execute("grant postrider_consumer to ROLE").await?;
     expect_first_attempt(&env, "first E-1").await
-}
-
-pub(super) async fn a_long_parking_outage_costs_one_delivery(subject: Subject) -> Result<()> {
-    let (env, consumer) = started(subject.parking(), 1).await?;
-    consumer.send_unparkable(&env).await?;
-    simulate_consumer_timeouts(&consumer).await?;
-    restore_parking(&env).await
 }
 
 pub(super) async fn a_deleted_queue_is_consumed_again_and_a_silent_broker_does_not_block_shutdown(
@@ -174,9 +159,4 @@ async fn simulate_consumer_timeouts(consumer: &Consumer) -> Result<()> {
         consumer.broker.cut().await?;
     }
     Ok(())
-}
-
-async fn restore_parking(env: &TestEnv) -> Result<()> {
-    Queue::declare(env.parking.url(), env.parking.name(), QueueKind::Classic, &[]).await?;
-    env.expect_parked("E-1", "poison").await.map(drop)
 }

@@ -17,7 +17,7 @@ pub(super) async fn a_wrong_number_of_partitions_is_refused(subject: Subject) ->
     let mut traffic = Traffic::connect(env.queue.url(), env.declare_partitions(2).await?).await?;
     traffic.burst(AGGREGATES, AGGREGATES).await?;
     let start_refused = async |partitions: u16, error: &str| {
-        let consumer = subject.deferring().start_with(&env, |it| it.partitions = partitions).await?;
+        let consumer = subject.start_with(&env, |it| it.partitions = partitions).await?;
         consumer.wait_logged(error).await?;
         consumer.wait_status("broker").await?;
         ensure!(consumer.lines("status ready").is_empty(), "ready with {partitions} partitions");
@@ -60,8 +60,7 @@ pub(super) async fn deferred_messages_survive_changes_of_the_partitions(subject:
         traffic.route_to(routes).await;
         traffic.burst(aggregates, aggregates).await?;
         let name = queue.name().to_owned();
-        let consumer =
-            subject.deferring().start_with(&env, |it| (it.queue, it.partitions) = (name, count)).await?;
+        let consumer = subject.start_with(&env, |it| (it.queue, it.partitions) = (name, count)).await?;
         env.wait_until(&format!("select count(*) = {} from postrider.inbox_deferred", traffic.sent()))
             .await?;
         consumer.stop().await?;
@@ -75,6 +74,6 @@ pub(super) async fn deferred_messages_survive_changes_of_the_partitions(subject:
     env.execute("alter table handled drop constraint down").await?;
     // This only saves the pauses before the next attempts.
     env.execute("select postrider.inbox_retry(number) from postrider.inbox_deferred").await?;
-    let _consumer = subject.deferring().start_with(&env, |it| it.partitions = 2).await?;
+    let _consumer = subject.start_with(&env, |it| it.partitions = 2).await?;
     traffic.drain(&env).await
 }

@@ -104,7 +104,7 @@ async fn run_all(cases: Vec<Case>, run: impl AsyncFn(Case) -> Result<()>) -> Res
 
 impl Case {
     fn new(kind: Loop, variant: Variant, driver: &'static str) -> Self {
-        let mode = Mode { batch_size: 2, defers: true, variant, ..Mode::BATCHES };
+        let mode = Mode { batch_size: 2, variant, ..Mode::BATCHES };
         Self { subject: Subject { kind, mode }, driver }
     }
 

@@ -115,8 +115,7 @@ struct Service {
 impl Service {
     /// Starts one replica, and publishes to the broker at `url`.
     async fn start(subject: Subject, env: TestEnv, url: &str) -> Result<Self> {
-        let subject =
-            Subject { mode: Mode { workers: WORKERS, prefetch: 32, ..subject.mode }, ..subject }.deferring();
+        let subject = Subject { mode: Mode { workers: WORKERS, prefetch: 32, ..subject.mode }, ..subject };
         env.execute(UNRELIABLE_HANDLER).await?;
         env.queue.delete().await?;
         let version = env.scope.ctl().eval("rabbit_misc:version().").await?;

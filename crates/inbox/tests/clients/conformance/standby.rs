@@ -1,12 +1,11 @@
-//! A loop without its database neither blocks a standby that can work, nor leaves its queue for nothing.
+//! A loop without its database does not block a standby that can work.
 
 use std::time::Duration;
 
-use anyhow::{Context as _, Result};
-use testenv::consumer::{Queue, Value};
+use anyhow::Result;
+use testenv::consumer::Value;
 use testenv::{LIMIT, eventually};
 use tokio::time::sleep;
-use tokio::try_join;
 
 use crate::env::{ORDERED, TestEnv, message};
 use crate::loops::{Consumer, DEADLINE, SHORT_TIMEOUT, Subject};
@@ -18,22 +17,16 @@ pub(super) async fn a_standby_that_recovers_first_takes_over(subject: Subject) -
     recover_the_standby_after(ROUND, subject).await
 }
 
-pub(super) async fn the_last_idle_consumer_keeps_its_queue(subject: Subject) -> Result<()> {
-    keep_an_auto_delete_queue_for(ROUND, subject).await
-}
-
-pub(super) async fn a_long_outage_blocks_no_standby_and_deletes_no_queue(subject: Subject) -> Result<()> {
-    let outage = 4 * ROUND;
-    try_join!(recover_the_standby_after(outage, subject), keep_an_auto_delete_queue_for(outage, subject))?;
-    Ok(())
+pub(super) async fn a_long_outage_blocks_no_standby(subject: Subject) -> Result<()> {
+    recover_the_standby_after(4 * ROUND, subject).await
 }
 
 /// A quorum queue reports one consumer to its standby, which must not conclude that it is the only one. It would be
 /// given the messages when the active process restarts, and keep them.
 pub(super) async fn an_idle_standby_without_its_database_leaves(subject: Subject) -> Result<()> {
     let env = TestEnv::with_queue(ORDERED).await?;
-    let _active = start(subject.parking(), &env).await?;
-    let standby = start(subject.parking(), &env).await?;
+    let _active = start(subject, &env).await?;
+    let standby = start(subject, &env).await?;
     cut_off(&standby).await?;
     let has_left = async || Ok((standby.broker.connections().await? == 0).then_some(()));
     eventually("the standby's departure", LIMIT, has_left).await
@@ -44,8 +37,8 @@ pub(super) async fn an_idle_standby_without_its_database_leaves(subject: Subject
 async fn recover_the_standby_after(outage: Duration, subject: Subject) -> Result<()> {
     let arguments = [("x-single-active-consumer", Value::Bool(true)), ("x-delivery-limit", Value::Int(1))];
     let env = TestEnv::with_queue(&arguments).await?;
-    let active = start(subject.deferring(), &env).await?;
-    let standby = start(subject.deferring(), &env).await?;
+    let active = start(subject, &env).await?;
+    let standby = start(subject, &env).await?;
     cut_off(&standby).await?;
     cut_off(&active).await?;
     env.send([message("E-1"), message("E-2")]).await?;
@@ -55,25 +48,6 @@ async fn recover_the_standby_after(outage: Duration, subject: Subject) -> Result
     env.expect_handled("E-1 E-2").await?;
     active.wait_status("database").await?;
     env.expect_no_failure().await
-}
-
-/// The consumer has replaced another, as in a rolling deployment, and has never received a message.
-async fn keep_an_auto_delete_queue_for(outage: Duration, subject: Subject) -> Result<()> {
-    let env = TestEnv::new().await?;
-    env.queue.delete().await?;
-    Queue::declare_auto_delete(env.queue.url(), env.queue.name()).await?;
-    let replaced = start(subject.parking(), &env).await?;
-    let consumer = start(subject.parking(), &env).await?;
-    replaced.stop().await?;
-    cut_off(&consumer).await?;
-    sleep(outage).await;
-    consumer.wait_status("database").await?;
-    env.queue.depth().await.context("find the queue after the outage")?;
-
-    consumer.database.accept().await?;
-    consumer.wait_status("ready").await?;
-    env.send([message("E-1")]).await?;
-    env.expect_handled("E-1").await
 }
 
 /// Starts a replica with a short deadline, and waits until it has subscribed.

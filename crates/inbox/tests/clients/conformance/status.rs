@@ -1,25 +1,23 @@
 //! A loop can be asked whether it is consuming, and if not, why.
 
-use std::time::Duration;
-
 use anyhow::Result;
 use postrider_inbox::INBOX_SQL;
 use testenv::consumer::{Queue, QueueKind, Value};
 
 use crate::env::{PASSWORD, TestEnv, message};
 use crate::loops::Subject;
-use crate::project::release::file_at;
+use crate::project::release::{COMMIT, file_at};
 
 pub(super) async fn the_status_says_why_a_loop_is_not_consuming(subject: Subject) -> Result<()> {
     let env = TestEnv::new().await?;
-    env.execute("alter function postrider.inbox_claim_in_order rename to absent").await?;
-    let start = async || subject.start_with(&env, |it| it.retry_for = Some(Duration::from_secs(60))).await;
+    env.execute("alter function postrider.inbox_claim_from rename to absent").await?;
+    let start = async || subject.start(&env).await;
     let consumer = start().await?;
     let status = consumer.wait_status("database").await?;
     assert!(status.contains("postrider init --inbox") && !status.contains(PASSWORD), "{status}");
 
     env.queue.delete().await?;
-    env.execute("alter function postrider.absent rename to inbox_claim_in_order").await?;
+    env.execute("alter function postrider.absent rename to inbox_claim_from").await?;
     let status = consumer.wait_status("broker").await?;
     assert!(status.len() > "status broker: ".len(), "{status}");
 
@@ -36,13 +34,11 @@ pub(super) async fn the_status_says_why_a_loop_is_not_consuming(subject: Subject
     second.wait_logged("reconnected").await
 }
 
-/// The inbox of 0.6.0 has every function that a loop calls.
+/// A consumer of 0.13.0 could do without `inbox_deferred.sql`.
 pub(super) async fn an_old_inbox_is_refused_until_it_is_upgraded(subject: Subject) -> Result<()> {
     let env = TestEnv::new().await?;
     env.execute("drop schema postrider cascade").await?;
-    for file in ["sql/inbox.sql", "sql/inbox_deferred.sql"] {
-        env.admin.batch_execute(&file_at("f2b0323f", file)?).await?;
-    }
+    env.admin.batch_execute(&file_at(COMMIT, "sql/inbox.sql")?).await?;
     env.send([message("E-1")]).await?;
     let consumer = subject.start(&env).await?;
     let status = consumer.wait_status("database").await?;

@@ -58,7 +58,7 @@ async fn sessions_stay_bounded_for_minutes() -> Result<()> {
 }
 
 async fn check(outage: Duration) -> Result<()> {
-    let mode = Mode { workers: WORKERS as usize, prefetch: 4, defers: true, ..Mode::SINGLE };
+    let mode = Mode { workers: WORKERS as usize, prefetch: 4, ..Mode::SINGLE };
     let mut subjects: Vec<_> = Loop::selected()?.into_iter().map(|kind| Subject { kind, mode }).collect();
     if subjects.iter().any(|subject| subject.kind == Loop::Rust) {
         subjects.push(Subject { kind: Loop::Rust, mode: Mode { variant: Variant::Sqlx, ..mode } });

@@ -5,16 +5,15 @@
 use std::time::Duration;
 
 use anyhow::Result;
-use testenv::LIMIT;
-use testenv::consumer::{Message, Value, publish};
+use testenv::consumer::{Message, Value};
 
-use super::failures;
 use crate::env::{TestEnv, message, text_header, typed};
 use crate::loops::{Consumer, Subject};
+use crate::project::{Language, Project, run};
 
 pub(super) async fn copies_and_early_messages_are_handled_once(subject: Subject) -> Result<()> {
     let env = TestEnv::new().await?;
-    let _consumer = subject.start_with(&env, |settings| settings.early_wait = LIMIT).await?;
+    let _consumer = subject.start(&env).await?;
     a_duplicate_is_handled_once(&env).await?;
     env.reset().await?;
     a_concurrent_copy_waits_for_the_first(&env).await?;
@@ -22,25 +21,21 @@ pub(super) async fn copies_and_early_messages_are_handled_once(subject: Subject)
     an_early_message_waits_for_its_predecessor(&env).await
 }
 
-pub(super) async fn messages_that_cannot_be_handled_are_parked(subject: Subject) -> Result<()> {
+pub(super) async fn messages_that_cannot_be_handled_are_stored(subject: Subject) -> Result<()> {
     // With this limit, a retry by requeuing would lose the message.
     let env = TestEnv::with_queue(&[("x-delivery-limit", Value::Int(0))]).await?;
-    let consumer = subject.parking().start(&env).await?;
-    a_mismatch_is_parked(&env).await?;
+    let consumer = subject.start(&env).await?;
+    a_mismatch_stops(&env).await?;
     env.reset().await?;
-    a_sequence_gap_parks_the_early_message(&env).await?;
+    a_sequence_gap_defers_the_early_message(&env).await?;
     env.reset().await?;
-    a_parked_first_number_stays_the_baseline(&env).await?;
+    a_failed_first_number_stays_the_baseline(&env).await?;
     env.reset().await?;
-    a_resent_message_has_its_original_route(&env, &consumer).await?;
+    a_returned_message_has_its_original_route(&env, &consumer).await?;
     env.reset().await?;
-    a_shovelled_message_has_its_original_route(&env, &consumer).await?;
+    poison_stops_at_once(&env).await?;
     env.reset().await?;
-    failures::failures_are_retried_with_backoff_and_then_parked(&env).await?;
-    env.reset().await?;
-    failures::poison_is_parked_at_once(&env).await?;
-    env.reset().await?;
-    failures::unusual_properties_can_be_parked(&env).await
+    unusual_properties_can_be_stored(&env).await
 }
 
 async fn a_duplicate_is_handled_once(env: &TestEnv) -> Result<()> {
@@ -69,41 +64,28 @@ async fn a_concurrent_copy_waits_for_the_first(env: &TestEnv) -> Result<()> {
     env.expect_handled("rollback").await
 }
 
-async fn a_mismatch_is_parked(env: &TestEnv) -> Result<()> {
+async fn a_mismatch_stops(env: &TestEnv) -> Result<()> {
     const ROW: &str = "select inbox from postrider.inbox where message_id = 'E-1'";
     env.send([Message { body: Vec::new(), ..message("E-1") }]).await?;
     env.wait_handled(1).await?;
     let row = env.text(ROW).await?;
 
-    let mut changed = message("E-1");
-    changed.headers.push(text_header("tenant", "acme"));
-    changed.properties.expiration = Some("3600000".to_owned());
-    env.send([changed]).await?;
-    let parked = env.expect_parked("E-1", "mismatch").await?;
-    assert_eq!(parked.body, b"{}");
-    assert_eq!(parked.properties, message("E-1").properties, "only the expiration is removed");
-    for (header, expected) in [
-        ("tenant", "acme"),
-        ("inbox_parked_consumer", "report-worker"),
-        ("inbox_parked_queue", env.queue.name()),
-        ("inbox_parked_exchange", ""),
-        ("inbox_parked_routing_key", env.queue.name()),
-    ] {
-        assert_eq!(parked.text(header), Some(expected), "{header}");
-    }
-    assert!(matches!(parked.headers.get("inbox_parked_first_failure"), Some(Value::Timestamp(1..))));
+    env.send([message("E-1")]).await?;
+    env.discard_stored("E-1 stopped mismatch").await?;
     assert_eq!(env.text(ROW).await?, row);
     env.expect_handled("E-1").await
 }
 
-async fn a_sequence_gap_parks_the_early_message(env: &TestEnv) -> Result<()> {
+async fn a_sequence_gap_defers_the_early_message(env: &TestEnv) -> Result<()> {
     env.send([numbered("first", Value::Long(1)), numbered("third", Value::Long(3))]).await?;
-    env.expect_parked("third", "early").await?;
+    env.wait_stored("third retrying early").await?;
     env.send([("second", 2), ("stale", 1), ("third", 3)].map(|(id, seq)| numbered(id, Value::Int(seq))))
         .await?;
+    env.wait_handled(3).await?;
+    env.wait_stored("").await?;
     for (id, invalid) in [("zero", Value::Long(0)), ("text", Value::Text("four".to_owned()))] {
         env.send([numbered(id, invalid)]).await?;
-        env.expect_parked(id, "poison").await?;
+        env.discard_stored(&format!("{id} stopped poison")).await?;
     }
     env.expect_handled("first second third").await
 }
@@ -121,48 +103,67 @@ async fn an_early_message_waits_for_its_predecessor(env: &TestEnv) -> Result<()>
     env.expect_handled("first third").await
 }
 
-async fn a_parked_first_number_stays_the_baseline(env: &TestEnv) -> Result<()> {
+async fn a_failed_first_number_stays_the_baseline(env: &TestEnv) -> Result<()> {
     env.execute("update card_service set up = false").await?;
     let first = Message { properties: typed("first", "card").properties, ..numbered("", Value::Long(4)) };
-    let messages = [first, numbered("second", Value::Long(5))];
-    env.send(messages.clone()).await?;
-    env.expect_parked("first", "exhausted").await?;
-    env.expect_parked("second", "early").await?;
+    env.send([first, numbered("history", Value::Long(3)), numbered("second", Value::Long(5))]).await?;
+    env.wait_stored("first retrying failed, second blocked").await?;
     env.execute("update card_service set up = true").await?;
-    env.send(messages.into_iter().chain([numbered("history", Value::Long(3))])).await?;
     env.expect_handled("first second").await
 }
 
-/// `parked retry` and `replay --queue` publish through the default exchange, and name the original route in headers.
-async fn a_resent_message_has_its_original_route(env: &TestEnv, consumer: &Consumer) -> Result<()> {
-    env.send([typed("E-1", "echo"), typed("E-2", "poison")].map(|mut resent| {
-        resent.headers.push(text_header("postrider_exchange", "shop"));
-        resent.headers.push(text_header("postrider_routing_key", "order.placed"));
-        resent
-    }))
-    .await?;
-    consumer.wait_line("exchange=shop routing_key=order.placed ").await?;
-    let parked = env.expect_parked("E-2", "poison").await?;
-    assert_eq!(parked.text("inbox_parked_exchange"), Some("shop"));
-    assert_eq!(parked.text("inbox_parked_routing_key"), Some("order.placed"));
-    Ok(())
+/// `parked retry`, `replay --queue` and a shovel publish through the default exchange. Headers name the original route.
+async fn a_returned_message_has_its_original_route(env: &TestEnv, consumer: &Consumer) -> Result<()> {
+    env.execute("select setval('flaky_calls', 2)").await?;
+    for prefix in ["postrider", "inbox_parked"] {
+        let mut returned = typed(prefix, "echo");
+        returned.headers.push(text_header(&format!("{prefix}_exchange"), "shop"));
+        returned.headers.push(text_header(&format!("{prefix}_routing_key"), "order.placed"));
+        if prefix == "inbox_parked" {
+            returned.headers.push(text_header("inbox_parked_message_id", prefix));
+        }
+        env.send([returned]).await?;
+        consumer.wait_line(&format!("seen {prefix} exchange=shop routing_key=order.placed ")).await?;
+    }
+    env.expect_handled("postrider inbox_parked").await
 }
 
-/// A shovel publishes a parked message through the default exchange, with the headers that it has.
-async fn a_shovelled_message_has_its_original_route(env: &TestEnv, consumer: &Consumer) -> Result<()> {
-    let exchange = env.scope.name();
-    env.queue.bind(exchange, "order.paid").await?;
-    publish(env.queue.url(), exchange, "order.paid", vec![typed("E-1", "poison")]).await?;
-    // The message is parked twice. Its new type then makes the handler print the route.
-    for event_type in ["poison", "echo"] {
-        let parked = env.expect_parked("E-1", "poison").await?;
-        // The test client cannot send every type of header that a broker adds.
-        let headers = parked.headers.into_iter().filter(|(name, _)| !name.starts_with("x-")).collect();
-        env.reset().await?;
-        env.send([Message { headers, ..typed("E-1", event_type) }]).await?;
+async fn poison_stops_at_once(env: &TestEnv) -> Result<()> {
+    env.execute("select postrider.inbox_begin('report-worker', 'leased')").await?;
+    for (message, stored) in [
+        (typed("E-1", "poison"), "E-1 stopped poison"),
+        (message(""), "- stopped invalid"),
+        (message("E\0"), "- stopped invalid"),
+        (message("leased"), "leased stopped poison"),
+    ] {
+        env.send([message]).await?;
+        env.discard_stored(stored).await?;
     }
-    consumer.wait_line(&format!("seen E-1 exchange={exchange} routing_key=order.paid ")).await?;
-    env.expect_handled("E-1").await
+    env.expect_handled("").await
+}
+
+/// Publishes what the test client cannot: nested and floating-point headers, and an id that is not UTF-8.
+const PUBLISH_UNUSUAL: &str = r#".venv/bin/python - <<'END'
+import os, pika
+with pika.BlockingConnection(pika.URLParameters(os.environ["AMQP_URL"])) as connection:
+    channel = connection.channel()
+    channel.confirm_delivery()
+    for id, type in (("E-1", "poison"), (b"E-\xff", "placed")):
+        headers = {"price": 9.5, "nested": [{"prices": [9.5]}], "aggregate_type": "a/b\\", "aggregate_id": type}
+        properties = pika.BasicProperties(message_id=id, type=type, headers=headers)
+        channel.basic_publish("", os.environ["QUEUE"], b"", properties)
+END"#;
+
+async fn unusual_properties_can_be_stored(env: &TestEnv) -> Result<()> {
+    let mut publish = Project::of_library(Language::Python).await?.shell(PUBLISH_UNUSUAL);
+    publish.env("AMQP_URL", env.queue.url()).env("QUEUE", env.queue.name());
+    run(publish).await?;
+    env.wait_until("select count(*) = 2 from postrider.inbox_deferred where state = 'stopped'").await?;
+    let properties =
+        "select convert_from(properties, 'utf8') from postrider.inbox_deferred where message_id = 'E-1'";
+    let properties = env.text(properties).await?;
+    assert!(properties.contains("price") && properties.contains("nested"), "{properties}");
+    env.expect_handled("").await
 }
 
 fn numbered(id: &str, seq: Value) -> Message {

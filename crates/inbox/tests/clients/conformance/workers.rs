@@ -9,16 +9,16 @@ use testenv::consumer::Message;
 use testenv::{Direction, LIMIT, eventually};
 use tokio::time::sleep;
 
-use crate::env::{TestEnv, message, text_header, typed};
+use crate::env::{TestEnv, alone, message, text_header, typed};
 use crate::loops::{Loop, Subject};
 use crate::modes::Mode;
 
 /// Everything about a backlog that must not depend on the mode.
 #[derive(Debug, PartialEq)]
 struct Results {
-    /// The driver's `outcome` lines, by message and then in the order of their attempts.
+    /// The driver's `outcome` lines, by message, without those that only postpone it.
     outcomes: Vec<String>,
-    parked: Vec<String>,
+    stored: String,
     inbox: String,
     /// What remains of the writes of the faulty handlers.
     leftovers: String,
@@ -32,11 +32,11 @@ fn of_aggregate(aggregate: &str, id: &str, kind: &str) -> Message {
 /// Mixes every kind of failure, a mismatch and duplicates into a backlog of four aggregates.
 async fn check_faults(subject: Subject) -> Result<Results> {
     const FAULTS: [(&str, &str); 9] = [
-        ("fail", "exhausted"),
-        ("late", "exhausted"),
-        ("panic", "exhausted"),
-        ("swallow", "exhausted"),
-        ("disconnect", "exhausted"),
+        ("fail", "failed"),
+        ("late", "failed"),
+        ("panic", "failed"),
+        ("swallow", "failed"),
+        ("disconnect", "failed"),
         ("poison", "poison"),
         ("rollback", "poison"),
         ("restart", "poison"),
@@ -53,38 +53,42 @@ async fn check_faults(subject: Subject) -> Result<Results> {
         };
         messages.push(of_aggregate(&aggregate, &number.to_string(), kind));
         if let (9, Some((kind, _))) = (number % 11, FAULTS.get(number / 11)) {
-            messages.push(of_aggregate(&aggregate, kind, kind));
+            messages.push(of_aggregate(kind, kind, kind));
             messages.push(of_aggregate("0", "0", "good"));
         }
     }
     messages.insert(50, Message { body: b"changed".to_vec(), ..of_aggregate("1", "1", "good") });
-    let total = messages.len();
+    let settled = messages.len() - FAULTS.iter().filter(|(_, reason)| *reason == "failed").count();
     env.send(messages).await?;
-    let consumer = subject.start_with(&env, |it| it.prefetch = 32).await?;
-    let mut parked = Vec::new();
-    for _ in 0..=FAULTS.len() {
-        let copy = env.parking.wait_take(LIMIT).await?;
-        let found = (copy.message_id(), copy.text("inbox_parked_reason").unwrap_or_default());
-        assert!(FAULTS.contains(&found) || found == ("1", "mismatch"), "{subject:?}: {copy:?}");
-        parked.push(format!("{found:?} {:?}", copy.headers.get("inbox_parked_attempts")));
-    }
-    parked.sort();
-    let mut outcomes = eventually("every outcome and late write", LIMIT, async || {
+    let consumer = subject.start(&env).await?;
+    let is_final = |line: &&String| !line.ends_with(" retry") && !line.ends_with(" deferred");
+    let lines = eventually("every outcome and a late write", LIMIT, async || {
         let lines = consumer.lines("outcome ");
-        let settled = lines.iter().filter(|line| !line.ends_with(" retry")).count();
-        Ok((settled >= total && consumer.lines("late ").len() >= 3).then_some(lines))
+        let has_outcome = |id: &str| lines.iter().any(|line| line.starts_with(&format!("outcome {id} ")));
+        let is_done = lines.iter().filter(is_final).count() >= settled
+            && FAULTS.iter().all(|(id, _)| has_outcome(id))
+            && !consumer.lines("late ").is_empty();
+        Ok(is_done.then_some(lines))
     })
     .await?;
-    outcomes.sort_by_key(|line| line.split(' ').nth(1).map(str::to_owned));
     let of = |id: &str| -> Vec<_> {
-        outcomes.iter().filter_map(|line| line.strip_prefix(&format!("outcome {id} "))).collect()
+        lines.iter().filter_map(|line| line.strip_prefix(&format!("outcome {id} "))).collect()
     };
     assert_eq!(of("5"), ["retry", "retry", "process"], "{subject:?}");
     assert_eq!(of("16"), ["process"], "{subject:?}: a conflict is not an attempt");
     for (id, reason) in FAULTS {
-        let retries = if reason == "exhausted" { "retry retry " } else { "" };
-        assert_eq!(of(id).join(" "), format!("{retries}{reason}"), "{subject:?}: {id}");
+        let outcome = if reason == "failed" { "retry" } else { "stopped" };
+        assert!(of(id).iter().all(|found| *found == outcome), "{subject:?}: {id}: {:?}", of(id));
+        let stored = format!("select reason from postrider.inbox_deferred where message_id = '{id}'");
+        assert_eq!(env.text(&stored).await?, reason, "{subject:?}: {id}");
     }
+    let mut outcomes: Vec<_> = lines.iter().filter(is_final).cloned().collect();
+    outcomes.sort();
+    let stored =
+        "select string_agg(concat_ws(' ', message_id, state, reason), ', ' order by message_id collate \"C\")
+        from postrider.inbox_deferred where reason is not null and message_id <> '5'";
+    let stored = env.text(stored).await?;
+    assert!(stored.starts_with("1 stopped mismatch, commit stopped poison, "), "{subject:?}: {stored}");
 
     let summary =
         "select concat_ws(' ', count(*), count(distinct id), count(*) filter (where id::int < previous))
@@ -99,7 +103,7 @@ async fn check_faults(subject: Subject) -> Result<Results> {
     assert!(subject.mode.batch_size > 1 || shared == "false", "{subject:?}");
     let inbox = "select string_agg(concat_ws(' ', message_id, status, attempts), ', ' order by message_id)
         from postrider.inbox";
-    Ok(Results { outcomes, parked, inbox: env.text(inbox).await?, leftovers })
+    Ok(Results { outcomes, stored, inbox: env.text(inbox).await?, leftovers })
 }
 
 /// Runs the same backlog in every mode, whichever is selected.
@@ -224,17 +228,17 @@ pub(super) async fn a_rollback_to_the_savepoint_of_another_handler_loses_no_mess
     subject: Subject,
 ) -> Result<()> {
     let env = TestEnv::new().await?;
-    let subject = Subject { mode: Mode { batch_size: 4, defers: false, ..subject.mode }, ..subject };
+    let subject = Subject { mode: Mode { batch_size: 4, ..subject.mode }, ..subject };
     let _consumer =
         subject.start_with(&env, |it| (it.workers, it.prefetch, it.batch_wait) = (1, 8, LIMIT)).await?;
     let query = |id: &str, statement: &str| Message { body: statement.into(), ..typed(id, "query") };
     // The rollback is followed by another claim, or by the commit.
     for position in [2, 3] {
         let mut batch = vec![query("a", "savepoint step"), message("b"), message("c")];
-        batch.insert(position, query("stray", "rollback to savepoint step"));
+        batch.insert(position, alone("stray", "query", "rollback to savepoint step"));
         env.send(batch).await?;
         // On its own, the message fails because it has no such savepoint.
-        env.expect_parked("stray", "exhausted").await?;
+        env.discard_stored("stray retrying failed").await?;
         env.wait_handled(3).await?;
         assert_eq!(env.text("select string_agg(id, ' ' order by position) from handled").await?, "a b c");
         env.reset().await?;

@@ -8,7 +8,7 @@ use anyhow::{Context as _, Result, ensure};
 use super::CRATE;
 
 /// The latest release.
-pub(super) const COMMIT: &str = "5d92d50a";
+pub(crate) const COMMIT: &str = "5d92d50a";
 const VERSION: &str = "0.13.0";
 
 thread_local! {

@@ -109,9 +109,7 @@ def claim_arguments(inbox: Inbox, message: Message, origin: Origin | None = None
         aggregate = aggregate_text(message)
     digest = hashlib.sha256(message.body).hexdigest()
     message_id = _valid_id(message)
-    return Claim(
-        inbox.consumer, message_id, inbox.source, aggregate, seq, inbox.start_at_one, digest, origin
-    )
+    return Claim(inbox.consumer, message_id, inbox.source, aggregate, seq, inbox.start_at_one, digest, origin)
 
 
 def claim(arguments: Claim, source: str = ANY_ISOLATION) -> Statement:

@@ -144,7 +144,9 @@ class Reporter:
                 _log_message(DEBUG, message, "deferred")
             case "stopped":
                 text = "stopped until an operator decides, see `postrider inbox list`: %s"
-                _log_message(ERROR, message, text, cause.text or "that command shows the reason", error=cause.error)
+                _log_message(
+                    ERROR, message, text, cause.text or "that command shows the reason", error=cause.error
+                )
             case "full":
                 # A consumer at its limit reaches it again with almost every message.
                 if time.monotonic() >= self._full_logged_until:

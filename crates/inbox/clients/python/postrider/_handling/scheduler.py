@@ -15,9 +15,7 @@ _PREFETCH = 64
 class Scheduler:
     """The jobs of a loop, in delivery order."""
 
-    def __init__(
-        self, workers: int, batch_size: int, batch_wait: float, prefetch: int | None
-    ) -> None:
+    def __init__(self, workers: int, batch_size: int, batch_wait: float, prefetch: int | None) -> None:
         if workers < 1 or batch_size < 1 or not 0 <= batch_wait <= 3600:
             raise ValueError("workers and batch_size must be at least 1, and batch_wait 0 to 3600 seconds")
         prefetch = _PREFETCH if prefetch is None else prefetch

@@ -47,9 +47,7 @@ async def consume(
     replicas.
     """
     new_scheduler = partial(Scheduler, workers, batch_size, batch_wait, prefetch)
-    source = Queue(
-        amqp_url, queue, new_scheduler().prefetch, Partitions(queue, partitions)
-    )
+    source = Queue(amqp_url, queue, new_scheduler().prefetch, Partitions(queue, partitions))
     outage = Outage(f"cannot consume from {queue}")
     processor = Processor(
         inbox,
@@ -63,10 +61,7 @@ async def consume(
     processor._runner.serve_loop(workers)
     with processor._runner.reporter.consuming(status):
         # The retries go on whether or not the loop is subscribed.
-        retries = {
-            asyncio.create_task(_work_on_retries(processor, handler))
-            for _ in range(workers)
-        }
+        retries = {asyncio.create_task(_work_on_retries(processor, handler)) for _ in range(workers)}
         try:
             while True:
                 try:
