@@ -229,7 +229,7 @@ class ProcessorTest {
         processor.inbox().claim(db, message("1", null));
         var held = job("1", null);
         processor.runner.advance(List.of(held), succeed);
-        assertEquals(Result.Kind.CONTENDED, held.result.kind());
+        assertEquals(Result.Kind.CONTENDED, held.step.cause().kind());
         assertFalse(held.mustFinish());
 
         try (var failing = new Processor(processor.inbox(), work -> {
