@@ -136,7 +136,7 @@ test('stranded messages cause one warning', async (t) => {
   ]) {
     const lines = [];
     const processor = open(t, { ...options, logger: { warn: (line) => lines.push(line) } });
-    await processor.process(message(2), async () => {});
+    await processor.process(message(`for ${options.queue}`), async () => {});
     await processor.check();
     assert.equal(lines.length, count, lines.join());
   }
