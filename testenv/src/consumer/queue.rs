@@ -78,15 +78,6 @@ impl Queue {
         }
     }
 
-    /// Declares a classic queue that the broker deletes when its last consumer leaves.
-    pub async fn declare_auto_delete(url: &str, name: &str) -> Result<Self> {
-        let declare = QueueDeclareArguments::durable_client_named(name).auto_delete(true).finish();
-        let broker = Broker::open(url).await?;
-        broker.request("declare the queue", broker.channel.queue_declare(declare)).await?;
-        broker.close().await?;
-        Ok(Self::existing(url, name))
-    }
-
     /// Declares a queue and a durable topic exchange, and binds them with the routing key `#`.
     pub async fn bound(url: &str, name: &str, kind: QueueKind, exchange: &str) -> Result<Self> {
         let queue = Self::declare(url, name, kind, &[]).await?;
@@ -166,17 +157,6 @@ impl Queue {
             Ok((consumers == 0).then_some(depth))
         })
         .await
-    }
-
-    /// Waits until the queue has a consumer. This fetches no message, so it uses up no delivery.
-    pub async fn wait_consumer(&self) -> Result<()> {
-        let broker = Broker::open(&self.url).await?;
-        eventually("a consumer of the queue", LIMIT, async || {
-            let (_, consumers) = self.reported_counts(&broker).await?;
-            Ok((consumers > 0).then_some(()))
-        })
-        .await?;
-        broker.close().await
     }
 
     /// Returns the number of ready messages and the number of consumers.

@@ -237,7 +237,7 @@ class SqlAlchemy(unittest.TestCase):
         processor._advance(jobs, handler)
         self.assertEqual(seen, [True, False])
 
-    def test_a_handler_that_ends_the_transaction_is_parked(self) -> None:
+    def test_a_handler_that_ends_the_transaction_is_rejected(self) -> None:
         processor, _ = self.processor("READ COMMITTED")
         for statement in ("commit", "rollback"):
             with self.assertRaisesRegex(postrider.PoisonError, "committed or rolled back"):

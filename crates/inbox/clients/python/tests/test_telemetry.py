@@ -60,7 +60,7 @@ class Exporters(unittest.TestCase):
         postrider.consume("measured", print, stop=stop, status=status, **options)
         self.assertEqual(str(status), "stopped: the consumer has stopped")
         metrics.set_meter_provider(MeterProvider([PrometheusMetricReader()]))
-        self.assertEqual([sample.value for sample in samples()], [0] * 12)
+        self.assertEqual([sample.value for sample in samples()], [0] * 11)
 
         first = message()
         with self.assertLogs("postrider"):
