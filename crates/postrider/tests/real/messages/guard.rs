@@ -63,6 +63,7 @@ async fn migrations_marks_and_corrections_pass_the_guard() -> Result<()> {
     expect(&env.admin, "init --existing skip", 0).await?;
     env.grant().await?;
     env.execute("create table high partition of events default").await?;
+    let mut relay = env.start_relay().await?;
     expect_refusal(&env, "insert into high values (11); update events set payload = '1'", "payload").await?;
     expect_refusal(&env, "insert into events values (1); update events set id = 11", "id").await?;
     for allowed in [
@@ -76,7 +77,6 @@ async fn migrations_marks_and_corrections_pass_the_guard() -> Result<()> {
     ] {
         env.execute(allowed).await?;
     }
-    let mut relay = env.start_relay().await?;
     env.execute("insert into events values (6)").await?;
     let is_marked = "select (sent_at is not null)::text from events where id = 6";
     testenv::eventually("the mark", testenv::LIMIT, async || {

@@ -111,6 +111,7 @@ async fn commands_name_the_slot_and_the_stored_events_of_a_former_relay() -> Res
     env.execute("insert into tenant (aggregate_id, due) values ('42', now() + '1 day')").await?;
     former.catch_up().await?;
     former.admin = former.admin.set("outbox.table", "shared");
+    expect(&former.admin, "init", 0).await?;
     former.catch_up().await?;
     expect(&tenant.admin, "init --source polling --existing skip", 0).await?;
     tenant.init(Source::Polling).await?;
