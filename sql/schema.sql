@@ -103,12 +103,14 @@ comment on function postrider.note_event is 'Internal: records that the transact
 
 -- The second trigger fires for an update of a recent row version, in a transaction that has inserted an event. Its arguments
 -- are the columns that make up a message. They are only text, so the trigger does not keep a column from being altered.
+-- The last one can be {"only": {COLUMN: [VALUE, ...]}}, the filters that make a row an event.
 create or replace function postrider.refuse_changed_event() returns trigger
 language plpgsql set search_path = pg_catalog, pg_temp as $$
 declare
     own_id constant bigint := pg_current_xact_id()::text::bigint;
     comparisons text;
     changed text;
+    is_event boolean;
 begin
     -- A version that is visible although its writer is in progress belongs to this transaction, or to one of its savepoints.
     begin
@@ -126,7 +128,21 @@ begin
     if comparisons is not null then
         execute format('select coalesce(%s)', comparisons) into changed using old, new;
     end if;
-    if changed is not null then
+    if changed is not null and starts_with(tg_argv[tg_nargs - 1], '{"only":') then
+        begin
+            select string_agg(format('(%s)', (
+                select string_agg(format('r.%I is not distinct from %L', key, nullif(v, 'null')), ' or ')
+                    || format(' or r.%I::text = ''null''', key)
+                from jsonb_array_elements_text(value) v)), ' and ')
+            into comparisons from jsonb_each(tg_argv[tg_nargs - 1]::jsonb -> 'only');
+            execute format('select exists (select from (select ($1).* union all select ($2).*) r where %s)', comparisons)
+            into is_event using old, new;
+        exception when syntax_error_or_access_rule_violation or data_exception then
+            -- SQL cannot evaluate a filter on a JSON path, so the row counts as an event.
+            null;
+        end;
+    end if;
+    if changed is not null and is_event is not false then
         raise check_violation using
             message = format('cannot change the column %I of an event in the transaction that inserts it', changed),
             detail = format('Postrider publishes a row of %s as it was inserted, so consumers would get the old value.', tg_relid::regclass),

@@ -20,7 +20,7 @@ mod unread_slots;
 pub mod untrusted_code;
 
 pub(crate) use coverage::coverage;
-pub use coverage::deleted_rows::{dismiss_losses, excuse_deletions};
+pub use coverage::deleted_rows::{dismiss_losses, excuse_deletions, start_counting_deletions};
 pub use local_times::{check_event_times, check_time_column};
 pub(crate) use local_times::{local_zone, with_default_zone};
 pub use own_tables::{blame_own_tables, own_table_problems, polling_warnings};

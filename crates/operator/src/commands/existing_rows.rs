@@ -2,9 +2,7 @@
 
 use postrider_postgres::connect::sqlstate::Operation;
 use postrider_postgres::preflight::untrusted_code::Access;
-use postrider_postgres::{
-    Admin, Error, FatalProblem, Reason, RelayTarget, Source, TableName, preflight, setup,
-};
+use postrider_postgres::{Admin, Error, FatalProblem, Reason, RelayTarget, TableName, preflight, setup};
 use postrider_service::output::notice;
 
 /// Returns whether a table is partitioned, if it or one of its partitions has a page. This needs no privilege on the table.
@@ -13,15 +11,14 @@ select c.relkind = 'p' from pg_class c join pg_namespace n on n.oid = c.relnames
 where n.nspname = $1 and c.relname = $2 and c.relkind in ('r', 'p') and exists (
   select from (select c.oid union select relid from pg_partition_tree(c.oid)) t where pg_relation_size(t.oid) > 0)";
 
-/// Fails if a table has rows. Call it before the relay is set up with `source`.
-pub(super) async fn refuse(admin: &Admin, target: &RelayTarget, source: Source) -> Result<(), Error> {
+/// Fails if a table has rows. Call it before the relay is set up.
+pub(super) async fn refuse(admin: &Admin, target: &RelayTarget) -> Result<(), Error> {
     let Some(table) = table_with_rows(admin, target).await? else { return Ok(()) };
     let what = format!("the table {table} already has rows, which a new relay would not send");
-    let why = "the fix sends them first; if they are not events or were sent before, use --existing skip instead, and prune \
-        may then delete them";
-    let source = if source == Source::Polling { " --source polling" } else { "" };
-    let fix = format!("postrider init{source} --existing publish");
-    Err(FatalProblem::new(Reason::ExistingRows, what, why).fix(fix).into())
+    // A complete command could lack this one's options, and so address another relay.
+    let why = "run postrider init with the same options, and add --existing publish to send them first; if they are not events \
+        or were sent before, add --existing skip instead, and prune may then delete them";
+    Err(FatalProblem::new(Reason::ExistingRows, what, why).into())
 }
 
 /// Records a gap if rows were committed after [`refuse`] had found none. They may be older than the relay's source.

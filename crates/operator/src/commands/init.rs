@@ -120,7 +120,7 @@ async fn plan(config: &Config, init: &Init, admin: &Admin, target: &RelayTarget)
         }
     };
     if expects_no_rows {
-        existing_rows::refuse(admin, target, source).await?;
+        existing_rows::refuse(admin, target).await?;
     }
     let backfill = (init.existing == Some(cli::Existing::Publish)).then_some(rows);
     Ok(Plan { source, change, backfill, expects_no_rows })
@@ -164,6 +164,7 @@ async fn install(
         }
     }
     summary.print_schema();
+    preflight::start_counting_deletions(admin, target.slot()).await?;
     if plan.expects_no_rows {
         existing_rows::record_late_arrivals(admin, target).await?;
     }
@@ -181,7 +182,7 @@ async fn install(
         setup::init_roles(admin, target, &mut |progress| summary.add(progress)).await?;
         summary.print_roles();
     }
-    Box::pin(tables::install_guards(admin, target, &mut summary)).await
+    Box::pin(tables::install_guards(admin, target, plan.is_new(), &mut summary)).await
 }
 
 /// Records what `--existing` has decided about the rows that the relay does not read.

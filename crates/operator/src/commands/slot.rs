@@ -164,7 +164,7 @@ async fn create(config: &Config, name: &str, options: SlotOptions, json: bool) -
     }
     let expects_no_rows = is_new && config.outbox.marking().is_none();
     if expects_no_rows {
-        super::existing_rows::refuse(&admin, &target, postrider_postgres::Source::Wal).await?;
+        super::existing_rows::refuse(&admin, &target).await?;
     }
     marking::delete_orphaned_receipts(&admin, name).await?;
     let created = setup::slot_create(&admin, &target, options, on_progress).await?;

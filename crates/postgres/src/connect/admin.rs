@@ -272,6 +272,7 @@ impl Admin {
                 return match operation {
                     Operation::Operate => roles::correct_advice(self, error, roles::OPERATOR).await,
                     Operation::CallInbox => roles::correct_advice(self, error, roles::CONSUMER).await,
+                    Operation::Relay | Operation::Poll => roles::advise_own_login(self, error).await,
                     _ => error,
                 };
             };

@@ -7,7 +7,7 @@ use tokio_postgres::types::Type;
 
 use super::admin::{Admin, QUERY_TIMEOUT};
 use super::sqlstate::Operation;
-use crate::error::Error;
+use crate::error::{Error, Reason};
 
 /// The standard name of the operators' role.
 pub const OPERATOR: &str = "postrider_operator";
@@ -90,6 +90,22 @@ pub async fn correct_advice(admin: &Admin, mut error: Error, standard: &str) -> 
         names.roles.retain(|role| role.standard == standard);
         problem.why = names.apply(&problem.why);
         problem.cure = problem.cure.iter().map(|step| names.apply(step)).collect();
+    }
+    error
+}
+
+/// Replaces a grant to the standard role of the relay, if this database has its own. The grant would share the role again.
+pub async fn advise_own_login(admin: &Admin, mut error: Error) -> Error {
+    if let Error::Stop(problem) = &mut error
+        && problem.reason == Reason::Rights
+        && admin.server().user == RELAY
+        && let Ok(second) = admin.second_connection().await
+        && let Ok(names) = RoleNames::read(&second).await
+        && names.apply(RELAY) != RELAY
+    {
+        problem.why =
+            format!("{RELAY} belongs to another database; log in as {} instead", names.apply(RELAY));
+        problem.cure.clear();
     }
     error
 }

@@ -2,7 +2,7 @@
 //!
 //! Their functions are in `sql/schema.sql`. Each relay has its own triggers, because its mapping decides which columns matter.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use tokio_postgres::types::Type;
 
@@ -47,19 +47,28 @@ fn trigger_names(slot: &str) -> [String; 2] {
     ["guard", "note"].map(|kind| format!("postrider_{kind}_{slot}").chars().take(NAME_BYTES_MAX).collect())
 }
 
-/// The columns that decide whether, when and as what a row is sent. Those that marking writes are not part of an event.
-fn guarded_columns(target: &RelayTarget) -> Vec<&str> {
+/// The arguments of the trigger on UPDATE. They are the columns that decide whether, when and as what a row is sent, and then
+/// any filters as a JSON object. The columns that marking writes are not part of an event.
+fn arguments(target: &RelayTarget) -> Vec<String> {
+    let mut filters = BTreeMap::<_, Vec<_>>::new();
+    // A row that was marked in the inserting transaction is still sent.
+    for (column, value) in
+        target.filters.iter().filter(|(column, _)| target.marked_columns().all(|it| it != column))
+    {
+        filters.entry(column).or_default().push(value);
+    }
+    let filters = (!filters.is_empty()).then(|| serde_json::json!({"only": filters}).to_string());
     let all = target.mapped_columns.iter().chain(&target.columns).map(String::as_str);
     let all = all.chain(target.tables().contains(&TableName::default_outbox()).then_some("due_at"));
     let is_guarded = |name: &&str| !name.is_empty() && target.marked_columns().all(|marked| marked != *name);
-    all.filter(is_guarded).collect::<BTreeSet<_>>().into_iter().collect()
+    all.filter(is_guarded).collect::<BTreeSet<_>>().into_iter().map(str::to_owned).chain(filters).collect()
 }
 
 async fn describe(
     admin: &Admin,
     slot: &str,
     tables: &[TableName],
-    columns: &[&str],
+    columns: &[String],
 ) -> Result<Vec<Guard>, Error> {
     let (schemas, names): (Vec<_>, Vec<_>) = tables.iter().map(|name| (&name.schema, &name.table)).unzip();
     let [on_update, on_insert] = trigger_names(slot);
@@ -94,7 +103,7 @@ async fn describe(
 }
 
 impl Guard {
-    fn step(&self, slot: &str, columns: &[&str]) -> Planned {
+    fn step(&self, slot: &str, columns: &[String]) -> Planned {
         let (table, [on_update, on_insert]) = (&self.table, trigger_names(slot));
         let (object, sql) = if self.state == State::Unneeded {
             let drop = |name: &str| format!("drop trigger if exists {name} on {table}");
@@ -111,7 +120,7 @@ impl Guard {
 create or replace trigger {on_update} {time} update on {table} for each row
   when (pg_catalog.current_setting('postrider.has_event', true) = 'on' and pg_catalog.age(old.xmin) <= 0)
   execute function postrider.refuse_changed_event({})",
-                comma_list(columns.iter().copied().map(literal))
+                comma_list(columns.iter().map(|column| literal(column)))
             );
             (format!("guard of {table}"), sql)
         };
@@ -122,7 +131,7 @@ create or replace trigger {on_update} {time} update on {table} for each row
 
 /// Lists a step for each outbox table, after those for the tables that the relay no longer reads.
 pub async fn plan(admin: &Admin, target: &RelayTarget) -> Result<Vec<Planned>, Error> {
-    let columns = guarded_columns(target);
+    let columns = arguments(target);
     let mut guards = describe(admin, target.slot(), target.tables(), &columns).await?;
     guards.sort_by_key(|guard| guard.state != State::Unneeded);
     Ok(guards.iter().map(|guard| guard.step(target.slot(), &columns)).collect())

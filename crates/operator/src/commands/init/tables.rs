@@ -15,10 +15,12 @@ pub(super) async fn refuse_ambiguous(admin: &Admin, target: &RelayTarget) -> Res
     Err(last.into())
 }
 
-/// Delivery does not depend on a guard, so a role that may not create one can still set up or upgrade the relay.
+/// Delivery does not depend on a guard, so a role that may not create one can still set up or upgrade the relay. An
+/// upgrade also continues beside a long transaction that has written an event.
 pub(super) async fn install_guards(
     admin: &Admin,
     target: &RelayTarget,
+    is_new: bool,
     summary: &mut Summary,
 ) -> anyhow::Result<()> {
     for step in setup::guard::plan(admin, target).await? {
@@ -28,6 +30,10 @@ pub(super) async fn install_guards(
                 "the {} was not created, so a transaction can change an event after inserting it, and consumers get \
                  the old content; run this as the table's owner, with USAGE on the schema postrider:\n{};",
                 step.object, step.sql
+            )),
+            Err(error) if error.is_conflict() && !is_new => notice(&format!(
+                "the {} was not created, because the table is busy; repeat postrider init later",
+                step.object
             )),
             Err(error) => return Err(error.into()),
         }

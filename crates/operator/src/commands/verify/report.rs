@@ -113,7 +113,10 @@ impl Report {
     pub(super) fn unproven(&self) -> Option<String> {
         let events = (self.unproven > 0).then(|| self.outcome.unproven.describe());
         let ids = (!self.absent_ids.is_empty()).then(|| {
-            format!("the outbox has no row within the filters for --id {}", quoted_list(&self.absent_ids))
+            format!(
+                "the outbox has no row within the filters, which include the default of --until, for --id {}",
+                quoted_list(&self.absent_ids)
+            )
         });
         let period = self
             .pruned_until

@@ -81,6 +81,18 @@ pub(crate) async fn review(
     Ok(())
 }
 
+/// Records the present counts unless there are any, so that what was deleted before the set-up or the upgrade keeps no gap open.
+pub async fn start_counting_deletions(admin: &Admin, slot: &str) -> Result<(), Error> {
+    let statement = "
+        update postrider.relay set coverage = coverage || jsonb_build_object('deletions',
+          postrider.known_deletions(null) || jsonb_build_object('counts', (
+            select coalesce(jsonb_object_agg(relation, jsonb_build_array(present, present)), '{}')
+            from jsonb_object_keys(coverage -> 'relations') relation, pg_stat_get_tuples_deleted(relation::oid) present
+            where present > 0)))
+        where slot in (select slot from postrider.relay where slot = $1 and not coverage ? 'deletions' for update skip locked)";
+    admin.execute("count the deleted rows", Operation::Relay, statement, slot).await.map(drop)
+}
+
 /// Closes the gaps of [`Inspection::unrecoverable_gaps`].
 pub async fn dismiss_losses(admin: &Admin, slot: &str) -> Result<(), Error> {
     let statement = "update postrider.relay set coverage = coverage - 'repaired' where slot = $1 and coverage ? 'repaired'";

@@ -137,3 +137,14 @@ async fn an_init_that_does_not_own_the_table_prints_the_guard() -> Result<()> {
     );
     Ok(())
 }
+
+#[tokio::test]
+async fn a_row_that_the_filter_leaves_out_can_change() -> Result<()> {
+    let settings = [("outbox.table", "events"), ("outbox.only", "live=t")];
+    let table = format!("create table events ({COLUMNS}, live boolean)");
+    let env = TestEnv::with_tables("guard filter", &table, &settings).await?;
+    let insert = |live| format!("begin; insert into events (id, live) values (1, {live}); update events");
+    expect_refusal(&env, &format!("{} set payload = '1'", insert(true)), "payload").await?;
+    expect_refusal(&env, &format!("{} set live = true", insert(false)), "live").await?;
+    env.execute(&format!("{} set payload = '1'; commit", insert(false))).await
+}
