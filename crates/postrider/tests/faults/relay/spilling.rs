@@ -203,6 +203,7 @@ mod extended {
         let options = small_buffer(Options { broker: Some(broker), ..Options::broker_link() }, "0");
         run_scenario("named", options, async |scenario| {
             let api = scenario.servers.rabbitmq.management_url().context("find the management API")?;
+            let open = scenario.program.clone().set("http.listen", "0.0.0.0:0");
             scenario.program = scenario.program.clone().set("rabbitmq.management_url", api);
             scenario.start_relay().await?;
             scenario.broker_link().rate(Some(4000));
@@ -227,12 +228,10 @@ mod extended {
             ensure!(doctor.lines().any(names_queue), "{doctor}");
 
             // This relay hides the routing key, and only the command has the management API.
-            let command = scenario.program.clone();
-            scenario.program =
-                command.clone().set("rabbitmq.management_url", "").set("http.listen", "0.0.0.0:0");
             scenario.relay().kill().await?;
-            scenario.relays.push(scenario.program.run()?);
-            let command = command.set("http.listen", scenario.relay().http_address().await?);
+            scenario.relays.push(open.run()?);
+            let address = scenario.relay().http_address().await?;
+            let command = scenario.program.clone().set("http.listen", address);
             let status = eventually("status to name the queue", LIMIT, async || {
                 let status = command.output(&["status"]).await?.stdout;
                 Ok(status.contains(&format!("(queue {:?})", full.name())).then_some(status))

@@ -159,10 +159,12 @@ async fn a_replay_for_a_full_queue_does_not_fill_the_buffer() -> Result<()> {
 async fn a_replayed_event_that_fails_or_is_not_due_blocks_nothing() -> Result<()> {
     let env = TestEnv::new("replay unsent").await?;
     let mut relay = env.start_relay().await?;
-    env.execute(r#"select postrider.emit('order', '1', 'bad', '{}', headers => '{"a": {"b": 1}}')"#).await?;
+    let bad = env
+        .text(r#"select postrider.emit('order', '1', 'bad', '{}', headers => '{"a": {"b": 1}}')::text"#)
+        .await?;
     env.wait_states(&[("1", "parked")]).await?;
     expect(&env.admin, "quarantine discard --all --yes", 0).await?;
-    expect(&env.admin, "replay --all", 1).await?;
+    expect(&env.admin, &format!("replay --id {bad}"), 1).await?;
     env.wait_message(&env.text("select postrider.emit('order', '1', 'paid', '{}')::text").await?).await?;
 
     env.execute("select postrider.emit('order', '1', 'reminder', '{}', due_at => 'infinity')").await?;
