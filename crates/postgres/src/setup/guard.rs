@@ -50,12 +50,13 @@ fn trigger_names(slot: &str) -> [String; 2] {
 /// The arguments of the trigger on UPDATE. They are the columns that decide whether, when and as what a row is sent, and then
 /// any filters as a JSON object. The columns that marking writes are not part of an event.
 fn arguments(target: &RelayTarget) -> Vec<String> {
-    let mut filters = BTreeMap::<_, Vec<_>>::new();
+    let mut filters = BTreeMap::<_, BTreeSet<_>>::new();
     // A row that was marked in the inserting transaction is still sent.
     for (column, value) in
         target.filters.iter().filter(|(column, _)| target.marked_columns().all(|it| it != column))
     {
-        filters.entry(column).or_default().push(value);
+        // Spaces and quotes around a value may or may not be part of it.
+        filters.entry(column).or_default().extend([value.as_str(), value.trim().trim_matches(['"', '\''])]);
     }
     let filters = (!filters.is_empty()).then(|| serde_json::json!({"only": filters}).to_string());
     let all = target.mapped_columns.iter().chain(&target.columns).map(String::as_str);
