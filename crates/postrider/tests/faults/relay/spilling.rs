@@ -230,7 +230,8 @@ mod extended {
             // This relay hides the routing key, and only the command has the management API.
             scenario.relay().kill().await?;
             scenario.relays.push(open.run()?);
-            let address = scenario.relay().http_address().await?;
+            let line = scenario.relay().wait_log("listening on http://", LIMIT).await?;
+            let address = line.rsplit("http://").next().unwrap_or_default().trim();
             let command = scenario.program.clone().set("http.listen", address);
             let status = eventually("status to name the queue", LIMIT, async || {
                 let status = command.output(&["status"]).await?.stdout;
