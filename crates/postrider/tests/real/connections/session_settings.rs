@@ -75,13 +75,13 @@ impl Sessions {
     async fn apply(&mut self, settings: &[(&str, &str)]) -> Result<()> {
         let database = format!("database {}", self.env.name());
         let target: Vec<String> = match self.level {
-            Level::Role => self.roles.iter().map(|role| format!("role {role}")).collect(),
+            Level::Role => self.roles.iter().map(|role| format!("role {role} in {database}")).collect(),
             Level::Database => vec![database],
             Level::Url => Vec::new(),
         };
         for target in target {
             // The relay's role does not exist until after `init`.
-            if !target.ends_with("relay") || self.relay_exists().await? {
+            if !target.contains("relay in ") || self.relay_exists().await? {
                 self.env.execute(&format!("alter {target} reset all")).await?;
                 self.env.execute(&format!("alter {target} set postrider.shared_roles = on")).await?;
                 for (name, value) in settings {
