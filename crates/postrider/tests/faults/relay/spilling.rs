@@ -229,6 +229,7 @@ mod extended {
 
             // This relay hides the routing key, and only the command has the management API.
             scenario.relay().kill().await?;
+            scenario.add_fault_marker_when_inactive().await?;
             scenario.relays.push(open.run()?);
             let line = scenario.relay().wait_log("listening on http://", LIMIT).await?;
             let address = line.rsplit("http://").next().unwrap_or_default().trim();
