@@ -226,11 +226,11 @@ mod extended {
                 scenario.program.clone().set("http.listen", address).output(&["doctor"]).await?.stdout;
             let names_queue = |line: &str| line.contains("PR-096") && line.contains(full.name());
             ensure!(doctor.lines().any(names_queue), "{doctor}");
+            drain_and_verify(scenario, full).await?;
 
             // This relay hides the routing key, and only the command has the management API.
-            scenario.relay().kill().await?;
-            scenario.add_fault_marker_when_inactive().await?;
             scenario.relays.push(open.run()?);
+            let full = overfill_a_queue(scenario).await?;
             let line = scenario.relay().wait_log("listening on http://", LIMIT).await?;
             let address = line.rsplit("http://").next().unwrap_or_default().trim();
             let command = scenario.program.clone().set("http.listen", address);
@@ -240,7 +240,7 @@ mod extended {
             })
             .await?;
             ensure!(!status.contains("management_url"), "{status}");
-            drain_and_verify(scenario, full).await
+            scenario.relay().kill().await
         })
         .await
     }
