@@ -104,6 +104,9 @@ async fn slots_can_be_listed_created_advanced_and_dropped() -> Result<()> {
     let (printed, _) = expect(admin, "slot create --json", 0).await?;
     assert_eq!(parse_json(&printed)?, json!({ "slot": name, "created": false }));
     let other = env.scope.named("other");
+    let (_, stderr) = expect(admin, &format!("slot create {other}"), 1).await?;
+    assert!(stderr.contains("already has rows"), "{stderr}");
+    env.execute("delete from postrider.outbox").await?;
     let (printed, _) = expect(admin, &format!("slot create {other} --json"), 0).await?;
     assert_eq!(parse_json(&printed)?, json!({ "slot": other, "created": true }));
     let (printed, _) = expect(admin, &format!("slot drop {other} --yes --json"), 0).await?;

@@ -259,9 +259,13 @@ async fn init_displaces_autovacuum() -> Result<()> {
     env.execute("select pg_reload_conf()").await?;
     let locks = "select count(*)::text from pg_locks where relation = 'public.events'::regclass";
     eventually("autovacuum", LIMIT, async || Ok((env.text(locks).await? != "0").then_some(()))).await?;
-    expect(&env.admin.clone().set("outbox.table", "public.events"), "init --source polling", 0)
-        .await
-        .map(drop)
+    expect(
+        &env.admin.clone().set("outbox.table", "public.events"),
+        "init --source polling --existing skip",
+        0,
+    )
+    .await
+    .map(drop)
 }
 
 mod extended {

@@ -51,7 +51,7 @@ async fn start_over(env: &TestEnv, phrase: &str) -> Result<()> {
 #[tokio::test]
 async fn a_prepared_relay_does_not_repeat_what_the_poller_has_sent_since() -> Result<()> {
     let mut env = with_rows("prepared", "(1, 2), (2, 0), (3, 0)").await?;
-    expect(&env.admin, "init", 0).await?;
+    expect(&env.admin, "init --existing skip", 0).await?;
     env.grant().await?;
     env.execute(
         "insert into events values (4), (5), (6); update events set status = 2 where id in (2, 4, 5)",
@@ -304,7 +304,7 @@ async fn a_relay_that_has_run_keeps_its_pending_events_when_its_source_is_replac
 #[tokio::test]
 async fn a_prepared_relay_can_still_start_over_after_a_switch_to_polling() -> Result<()> {
     let mut env = with_rows("prepared switch", "(1, 0)").await?;
-    expect(&env.admin, "init", 0).await?;
+    expect(&env.admin, "init --existing skip", 0).await?;
     expect(&env.admin, "init --source polling", 0).await?;
     env.execute("insert into events values (2), (3); update events set status = 2 where id = 2").await?;
     use_status(&mut env);
