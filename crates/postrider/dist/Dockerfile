@@ -1,4 +1,3 @@
-# syntax=docker/dockerfile:1
 # The relay in an image without a shell. From the top of the checkout:
 #   docker build --tag postrider --file crates/postrider/dist/Dockerfile .
 
