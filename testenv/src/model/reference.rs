@@ -124,6 +124,7 @@ pub(super) struct Report {
 
 /// The state of the whole system after a step.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[expect(clippy::struct_excessive_bools, reason = "independent facts about the history")]
 pub(super) struct Model {
     pub(super) setup: Setup,
     pub(super) events: Events,

@@ -15,7 +15,6 @@ use crate::connect::driver::{Answer, Driver};
 use crate::connect::encoding::Encoding;
 use crate::connect::foreign_code::{ForeignError, SEARCH_PATH_FIX};
 use crate::connect::idle::IdleTimer;
-use crate::connect::roles;
 use crate::connect::server::Server;
 use crate::connect::server_timeouts::ServerTimeouts;
 use crate::connect::socket::Endpoint;
@@ -269,12 +268,7 @@ impl Admin {
             let Some((name, foreign)) = foreign.and_then(|error| Some((error.unqualified_name()?, error)))
             else {
                 let error = sqlstate::sql(what, operation, error, &self.0.server);
-                return match operation {
-                    Operation::Operate => roles::correct_advice(self, error, roles::OPERATOR).await,
-                    Operation::CallInbox => roles::correct_advice(self, error, roles::CONSUMER).await,
-                    Operation::Relay | Operation::Poll => roles::advise_own_login(self, error).await,
-                    _ => error,
-                };
+                return self.with_own_roles(operation, error).await;
             };
             let lookup = async {
                 let (admin, names) = (self.second_connection().await.ok()?, [foreign.function, name]);

@@ -79,6 +79,18 @@ impl RoleNames {
     }
 }
 
+impl Admin {
+    /// Adapts the advice of a failed operation to the names of this database's roles.
+    pub(super) async fn with_own_roles(&self, operation: Operation, error: Error) -> Error {
+        match operation {
+            Operation::Operate => correct_advice(self, error, OPERATOR).await,
+            Operation::CallInbox => correct_advice(self, error, CONSUMER).await,
+            Operation::Relay | Operation::Poll => advise_own_login(self, error).await,
+            _ => error,
+        }
+    }
+}
+
 /// Replaces the role `standard` in an error's fix with this database's, because the standard one may give access to
 /// another database. The failure may have aborted a transaction, so this uses a second connection.
 pub async fn correct_advice(admin: &Admin, mut error: Error, standard: &str) -> Error {
@@ -95,7 +107,7 @@ pub async fn correct_advice(admin: &Admin, mut error: Error, standard: &str) -> 
 }
 
 /// Replaces a grant to the standard role of the relay, if this database has its own. The grant would share the role again.
-pub async fn advise_own_login(admin: &Admin, mut error: Error) -> Error {
+async fn advise_own_login(admin: &Admin, mut error: Error) -> Error {
     if let Error::Stop(problem) = &mut error
         && problem.reason == Reason::Rights
         && admin.server().user == RELAY

@@ -45,18 +45,14 @@ impl Mapping {
             (Some(name), (kind, id)) => AggregateKey::new(&format!("{name}:{kind}"), id),
             (None, _) => aggregate,
         };
-        let extra_routes = |results: Vec<RouteResult>| match destination {
-            Some(_) => Vec::new(),
-            None => {
-                // The last message comes first.
-                let discarded =
-                    replay.messages.map_or(0, |messages| (results.len() + 1).saturating_sub(messages));
-                results
-                    .into_iter()
-                    .skip(discarded)
-                    .map(|result| self.label_replayed(result, redirect))
-                    .collect()
+        let extra_routes = |results: Vec<RouteResult>| {
+            if destination.is_some() {
+                return Vec::new();
             }
+            // The last message comes first.
+            let discarded =
+                replay.messages.map_or(0, |messages| (results.len() + 1).saturating_sub(messages));
+            results.into_iter().skip(discarded).map(|result| self.label_replayed(result, redirect)).collect()
         };
         let row = self.map_row(&layout, &values, position, true);
         let result = match row.result {

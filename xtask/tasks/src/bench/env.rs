@@ -115,7 +115,7 @@ impl BenchEnv {
     /// Runs `postrider init` for `slot` and returns the configured program.
     pub(super) async fn relay(&self, database: &str, slot: &str) -> Result<Program> {
         let program = self.program(database, slot);
-        program.expect(&["init"]).await?;
+        program.expect(&["init", "--existing", "skip"]).await?;
         Ok(program)
     }
 

@@ -4,25 +4,13 @@
 
 use std::collections::BTreeSet;
 
-use serde::Deserialize;
-
 use crate::connect::admin::Admin;
 use crate::connect::sqlstate::Operation;
 use crate::error::{Error, FatalProblem, Reason};
-use crate::preflight::coverage::gap::Gap;
+use crate::preflight::coverage::gap::{Gap, Repaired};
 use crate::preflight::inspect::Inspection;
 use crate::sql::quote::literal;
 use crate::sql::target::{Marking, RelayTarget};
-
-/// A gap whose remaining rows have been sent.
-#[derive(Clone, Debug, Deserialize)]
-pub(crate) struct Repaired {
-    #[serde(flatten)]
-    gap: Gap,
-    /// Rows may have been deleted. Otherwise the gap is only watched until the statistics are complete.
-    #[serde(default)]
-    is_lost: bool,
-}
 
 impl Inspection {
     /// Returns `None` if the relay is not recorded, or if the schema lacks the rule.

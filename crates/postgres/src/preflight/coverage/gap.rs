@@ -26,6 +26,16 @@ pub struct Gap {
     pub at: Option<String>,
 }
 
+/// A gap whose remaining rows have been sent.
+#[derive(Clone, Debug, Deserialize)]
+pub(crate) struct Repaired {
+    #[serde(flatten)]
+    pub(super) gap: Gap,
+    /// Rows may have been deleted. Otherwise the gap is only watched until the statistics are complete.
+    #[serde(default)]
+    pub(super) is_lost: bool,
+}
+
 /// What opened a gap.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(rename_all = "snake_case")]

@@ -82,7 +82,7 @@ struct Seen {
 /// Prints the differences for each variant. Fails unless they are exactly the expected ones.
 pub(super) async fn compare(env: &BenchEnv, debezium: &Debezium, sql: &Sql, database: &str) -> Result<()> {
     let program = env.program(database, database).set("outbox.preset", "debezium");
-    program.expect(&["init"]).await?;
+    program.expect(&["init", "--existing", "skip"]).await?;
     let (mut all, mut unintended) = (BTreeSet::new(), Vec::new());
     for variant in &VARIANTS {
         let create = "select pg_create_logical_replication_slot($1, 'pgoutput')";

@@ -51,7 +51,8 @@ impl Fixture {
             Addresses { postgres_port, rabbitmq_port: balancer.port, ctl: brokers.node().ctl().clone() };
         let scope = Scope::create(addresses, "failover").await?;
         let queue = Queue::bound(&scope.amqp_url(), scope.name(), QueueKind::Quorum, scope.name()).await?;
-        let env = TestEnv::without_objects(scope, binary, queue);
+        let mut env = TestEnv::without_objects(scope, binary, queue);
+        env.use_defaults();
         // Patroni does not copy slots that use PostgreSQL's own failover option.
         env.admin.expect(&["init", "--no-failover"]).await?;
         env.grant().await?;
@@ -67,11 +68,7 @@ impl Fixture {
         Ok(Self {
             writer: Writer::start(&admin_url, &load),
             admin_url,
-            program: env
-                .program
-                .set("postgres.url", relay_url)
-                .set("recover.auto", "true")
-                .set("recover.failover", "false"),
+            program: env.program.set("postgres.url", relay_url).set("recover.failover", "false"),
             relays: Vec::new(),
             killed_relays: Vec::new(),
             consumer: Some(Consumer::start(&env.queue).await?),
