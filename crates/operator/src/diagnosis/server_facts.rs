@@ -13,6 +13,7 @@ use serde::Deserialize;
 
 /// The result of the query.
 #[derive(Debug, Deserialize)]
+#[expect(clippy::struct_excessive_bools, reason = "each is an independent column of the query")]
 pub(super) struct ServerFacts {
     pub(super) role: String,
     pub(super) provider: Option<Provider>,

@@ -147,7 +147,7 @@ async fn access_findings(admin: &Admin, target: &RelayTarget) -> Vec<Finding> {
         Ok(problems) => {
             findings.extend(problems.into_iter().map(|FatalProblem { what, why, cure, .. }| {
                 error_finding(Code::ForeignLogins, what, why).fixes(cure)
-            }))
+            }));
         }
         Err(error) => findings.push(from_error(error)),
     }
