@@ -6,10 +6,12 @@ WORKDIR /postrider
 COPY . .
 # Shown by `postrider --version`.
 ARG BUILD_COMMIT
+# `release`, the profile of `cargo install`, builds sooner.
+ARG PROFILE=release-lto
 RUN --mount=type=cache,target=/usr/local/cargo/registry \
     --mount=type=cache,target=/postrider/target \
-    cargo build --profile release-lto --locked --package postrider \
-    && strip --strip-all -o /usr/bin/postrider target/release-lto/postrider
+    cargo build --profile "$PROFILE" --locked --package postrider \
+    && strip --strip-all -o /usr/bin/postrider "target/$PROFILE/postrider"
 
 # The C library and the certificates of public authorities; the user is 65532.
 FROM gcr.io/distroless/cc-debian13:nonroot

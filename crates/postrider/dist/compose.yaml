@@ -33,6 +33,9 @@ x-relay: &relay
   build:
     context: ../../..
     dockerfile: crates/postrider/dist/Dockerfile
+    args:
+      # Without link-time optimisation and debug information, which make the build much longer.
+      PROFILE: release
 
 x-server: &server
   restart: unless-stopped
