@@ -1,4 +1,4 @@
-//! Runs `docs/replacing-a-poller.md` as printed, while the application writes.
+//! Runs `docs/existing-tables.md` as printed, while the application writes.
 
 use std::cell::Cell;
 use std::path::PathBuf;
@@ -12,7 +12,7 @@ use testenv::{Scope, Source, Sql};
 use super::pollers::{Kind, Poller, write_events};
 use crate::support::{LIMIT, RelayProcess, Section, TestEnv, expect};
 
-const PAGE: &str = "replacing-a-poller.md";
+const PAGE: &str = "existing-tables.md";
 
 /// A person who follows the page.
 struct Reader {
