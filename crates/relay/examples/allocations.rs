@@ -175,6 +175,7 @@ fn settings() -> Settings {
         attempts: 12,
         scope: QuarantineScope::Key,
         unrouted: Unrouted::Key,
+        optional_keys: Vec::new(),
         burst_events: 50,
         auto_retry: false,
         retention: None,

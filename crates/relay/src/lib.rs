@@ -45,7 +45,7 @@ pub use mapping::{
 pub use marking::{KeyColumns, RowKey, SentRow};
 pub use message::{
     APP_ID, AggregateKey, AggregateKeyError, CONTENT_ENCODING, HeaderValue, Message, REPLY_TO, Reason,
-    is_own_header,
+    has_literal_wildcard, is_own_header, matches_topic,
 };
 pub use outbox::{
     COPY_MARKER, Columns, Command, EpochUnit, Extra, ExtraError, ExtraPlace, FollowedTable, OperatorAction,

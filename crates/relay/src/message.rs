@@ -10,6 +10,7 @@ mod json;
 mod limits;
 mod reason;
 mod stored;
+mod topic;
 
 use std::fmt;
 use std::sync::Arc;
@@ -34,6 +35,7 @@ pub use reason::Reason;
 pub(crate) use reason::{FirstError, MappingError};
 pub use stored::{CONTENT_ENCODING, REPLY_TO, StoredMessage};
 pub(crate) use stored::{ReservedEntries, owned_headers};
+pub use topic::{has_literal_wildcard, matches_topic};
 
 /// A message that is ready to publish. The publisher adds `delivery_mode`, `mandatory` and `app_id`.
 ///

@@ -159,6 +159,7 @@ pub struct RabbitMq {
     pub routing_key: Template,
     #[serde(deserialize_with = "parse_each")]
     pub routes: Vec<TableRoute>,
+    pub optional_keys: Vec<String>,
     pub lanes: usize,
     pub extra_lanes: usize,
     pub window_events: usize,
@@ -174,6 +175,11 @@ impl RabbitMq {
     /// The nodes to try in turn; empty if none is configured.
     pub(crate) fn brokers(&self) -> &[SecretUrl] {
         if self.urls.is_empty() { self.url.as_slice() } else { &self.urls }
+    }
+
+    /// Whether `optional_keys` says that a routing key needs no queue.
+    pub fn is_optional(&self, routing_key: &str) -> bool {
+        self.optional_keys.iter().any(|pattern| postrider_relay::matches_topic(pattern, routing_key))
     }
 
     /// Returns the exchange's name, or an empty string if it depends on the event.

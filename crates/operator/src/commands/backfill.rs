@@ -49,7 +49,9 @@ pub(super) async fn send_existing(
     admin: &Admin,
     target: &RelayTarget,
 ) -> anyhow::Result<ExitCode> {
-    let needs_route = config.outbox.marking().is_some() && config.quarantine.unrouted.discards();
+    let drops_any_key = config.quarantine.unrouted.discards()
+        || config.rabbitmq.optional_keys.iter().any(|pattern| pattern == "#");
+    let needs_route = config.outbox.marking().is_some() && drops_any_key;
     // The record comes first, so that a relay does not drop the rows after this command was interrupted.
     marking::record_unrouted_backfill(admin, target.slot(), needs_route).await?;
     let health_state = Arc::new(HealthState::new());

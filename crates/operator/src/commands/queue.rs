@@ -6,6 +6,7 @@ use std::process::ExitCode;
 use postrider_rabbitmq::{
     Declaration, Partitions, Topology, TopologyError, TopologyObject, declare_topology, exchange_type,
 };
+use postrider_relay::has_literal_wildcard;
 use postrider_service::config::{Config, ConfigError, build};
 use postrider_service::output::{notice, print, print_json};
 use serde_json::{Value, json};
@@ -118,11 +119,6 @@ fn unexpected_effect(pattern: &str, exchange: &str, kind: &str) -> Option<String
         _ => has_wildcard
             .then(|| format!("may be ignored or taken literally, {because}; its plugin decides that")),
     }
-}
-
-/// Whether `*` or `#` is part of a longer word, where a topic exchange treats it as an ordinary character.
-fn has_literal_wildcard(pattern: &str) -> bool {
-    pattern.split('.').any(|word| word.len() > 1 && word.contains(['*', '#']))
 }
 
 fn partitions(config: &Config, args: &DeclareArgs) -> Result<Option<Partitions>, ConfigError> {

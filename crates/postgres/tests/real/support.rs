@@ -260,6 +260,7 @@ pub(crate) fn watermark(lsn: Lsn) -> Watermark {
         attempts: 1,
         scope: QuarantineScope::Key,
         unrouted: Unrouted::Key,
+        optional_keys: Vec::new(),
         burst_events: 1,
         auto_retry: false,
         retention: None,

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use super::backoff::Backoff;
 use crate::mapping;
+use crate::message::{Message, matches_topic};
 
 /// The limits and policies of a relay.
 #[derive(Clone, Debug)]
@@ -37,6 +38,8 @@ pub struct Settings {
     pub scope: QuarantineScope,
     /// How to handle an event for which no queue is bound.
     pub unrouted: Unrouted,
+    /// Topic patterns for the routing keys that need no queue. [`Unrouted::Drop`] applies to those.
+    pub optional_keys: Vec<String>,
     /// The relay holds after this many consecutive undeliverable events. 0 disables the limit.
     pub burst_events: u32,
     /// Retry events that were quarantined because of their route, without an operator.
@@ -49,6 +52,15 @@ pub struct Settings {
     pub tracing: bool,
     /// The seed of the jitter.
     pub seed: u64,
+}
+
+impl Settings {
+    /// How to handle this message if no queue is bound for it.
+    pub(crate) fn unrouted_for(&self, message: &Message) -> Unrouted {
+        let is_optional =
+            self.optional_keys.iter().any(|pattern| matches_topic(pattern, message.routing_key()));
+        if is_optional { Unrouted::Drop } else { self.unrouted }
+    }
 }
 
 /// `quarantine.scope`.

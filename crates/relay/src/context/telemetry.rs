@@ -28,7 +28,7 @@ pub struct Counters {
     pub retried: BTreeMap<Reason, u64>,
     /// Events quarantined, by reason.
     pub quarantined: BTreeMap<Reason, u64>,
-    /// Unroutable events that were given up because `quarantine.unrouted` is `accept` or `drop`.
+    /// Unroutable events that were given up because of `quarantine.unrouted` or `rabbitmq.optional_keys`.
     pub unrouted: u64,
     /// Events that the slot sent again and that already had a quarantine row.
     pub stored_before: u64,

@@ -147,7 +147,7 @@ impl Handler<'_> {
     fn on_failure(&mut self, id: AggregateId, mut event: OutstandingEvent, verdict: Verdict) {
         let next = match (verdict, self.end) {
             (Verdict::Nacked, _) => return self.on_nack(id, event),
-            (Verdict::Returned { .. }, _) if event.replay.is_some() || self.drops_unrouted() => {
+            (Verdict::Returned { .. }, _) if event.replay.is_some() || self.drops_unrouted(&event) => {
                 return self.drop_unrouted(id, event);
             }
             (Verdict::Returned { code }, _) => {
@@ -211,8 +211,8 @@ impl Handler<'_> {
         Next::Alone
     }
 
-    fn drops_unrouted(&self) -> bool {
-        self.cx.settings.unrouted == Unrouted::Drop
+    fn drops_unrouted(&self, event: &OutstandingEvent) -> bool {
+        self.cx.settings.unrouted_for(published(event)) == Unrouted::Drop
     }
 
     /// Counts and completes a returned message for which no queue is expected. Its route is not marked as failing. A replay,
@@ -221,7 +221,7 @@ impl Handler<'_> {
         self.stop_pacing(published(&event));
         self.exchange_exists(published(&event));
         let Some(replay) = event.replay else {
-            self.notify_route(published(&event), Reason::Unrouted, true);
+            self.notify_dropped(published(&event));
             // The broker has answered, so an earlier failure of the route has ended.
             self.scheduler.aggregates.resume_all(self.scheduler.routes.confirmed(published(&event)));
             return self.accept_unrouted(id, event);
@@ -333,6 +333,12 @@ impl Handler<'_> {
         retry_at: Option<Duration>,
     ) {
         event.record_stuck(self.cx, self.now, self.scheduler.aggregates.key(id), reason, retry_at);
+    }
+
+    fn notify_dropped(&mut self, message: &Message) {
+        let (exchange, routing_key) = (message.exchange.clone(), Box::from(message.routing_key()));
+        let key = format!("dropped {exchange} {routing_key}");
+        self.cx.telemetry.notify_once(&key, Notice::DroppedRoute { exchange, routing_key });
     }
 
     fn notify_route(&mut self, message: &Message, reason: Reason, settled: bool) {

@@ -10,6 +10,7 @@ use postrider_relay::quarantine::Scope;
 use postrider_relay::{Lsn, Position, QuarantineScope, Settings, Snapshot, Unrouted, Window, WindowId};
 
 use crate::faults::Faults;
+use crate::settings::is_optional;
 use crate::table::{Row, State, Table};
 use crate::wal::{Event, Wal, due_us, event, is_replayed};
 
@@ -121,7 +122,8 @@ impl Oracle {
     }
 
     pub(crate) fn returned(&mut self, event: Event) {
-        if self.settings.unrouted.discards() || self.replayed.contains_key(&event) {
+        let needs_no_queue = self.settings.unrouted.discards() || is_optional(&self.settings, event);
+        if needs_no_queue || self.replayed.contains_key(&event) {
             self.accepted.insert(event);
         }
     }

@@ -5,9 +5,13 @@ use std::time::Duration;
 use postrider_relay::{Backoff, ExtraRoute, MappingSettings, QuarantineScope, Settings, Unrouted};
 
 use crate::waiting::ROW_BYTES;
+use crate::wal::{Event, route};
 
 /// The exchange of the extra route that some runs use.
 pub(crate) const COPIES: &str = "copies";
+
+/// The routes that need no queue in some runs.
+const OPTIONAL_ROUTES: [u32; 2] = [1, 3];
 
 pub(crate) const LANES: usize = 3;
 pub(crate) const EXTRA_LANES: usize = 1;
@@ -28,6 +32,7 @@ pub(crate) fn settings(seed: u64) -> Settings {
         attempts: 12,
         scope: QuarantineScope::Key,
         unrouted: Unrouted::Key,
+        optional_keys: Vec::new(),
         burst_events: 50,
         auto_retry: false,
         retention: Some(Duration::from_secs(3600)),
@@ -44,7 +49,7 @@ pub(crate) fn seeded(random: &mut fastrand::Rng) -> Settings {
     let discarding = if random.bool() { Unrouted::Accept } else { Unrouted::Drop };
     let unrouted = [Unrouted::Key, Unrouted::Key, Unrouted::Event, discarding];
     let further = if random.u32(..4) == 0 { vec![copies()] } else { Vec::new() };
-    Settings {
+    let mut settings = Settings {
         mapping: MappingSettings { further, ..MappingSettings::default() },
         extra_lanes: EXTRA_LANES,
         window_events: random.usize(1..8),
@@ -62,7 +67,16 @@ pub(crate) fn seeded(random: &mut fastrand::Rng) -> Settings {
             ..settings(0).backoff
         },
         ..settings(random.u64(..))
+    };
+    if settings.seed.is_multiple_of(3) {
+        settings.optional_keys = OPTIONAL_ROUTES.map(|route| format!("*.placed{route}")).into();
     }
+    settings
+}
+
+/// Whether the event's routing key needs no queue.
+pub(crate) fn is_optional(settings: &Settings, event: Event) -> bool {
+    !settings.optional_keys.is_empty() && OPTIONAL_ROUTES.contains(&route(event))
 }
 
 /// An extra route that matches every event.

@@ -123,6 +123,7 @@ pub(crate) fn relay(config: &Config, tracing: bool) -> relay::Settings {
         attempts: retry.attempts,
         scope: config.quarantine.scope,
         unrouted: config.quarantine.unrouted,
+        optional_keys: rabbitmq.optional_keys.clone(),
         burst_events: config.quarantine.burst_events,
         auto_retry: config.quarantine.auto_retry,
         retention: config.quarantine.retention,

@@ -12,7 +12,7 @@ use super::outbox::{ColumnDefault, TableRoute};
 use super::preset;
 use super::syntax::{
     age_or_empty, column_name, listen, management_url, not_empty, parses, postgres_url, publication_name,
-    rabbitmq_url, row_filter, short, short_template, slot_name, table_name, type_name,
+    rabbitmq_url, row_filter, short, short_template, slot_name, table_name, topic_pattern, type_name,
 };
 
 /// All keys, grouped by section in the order of the documentation.
@@ -364,6 +364,13 @@ const RABBITMQ: &[Key] = &[
         Is(""),
         "Per-table destinations, as `TABLE EXCHANGE [ROUTING_KEY]`. An exchange of `-` means \
          `rabbitmq.exchange`.",
+    ),
+    list(
+        "optional_keys",
+        Text { expected: "a topic pattern, such as invoice.issued or audit.#", check: topic_pattern },
+        Is(""),
+        "Topic patterns for the routing keys that need no subscriber. If no queue is bound for such an event, \
+         it is counted and dropped. `quarantine.unrouted` applies to all others.",
     ),
     key(
         "lanes",

@@ -42,6 +42,13 @@ pub(super) fn short_template(text: &str) -> Result<(), String> {
     parses::<postrider_relay::Template>(text)
 }
 
+pub(super) fn topic_pattern(text: &str) -> Result<(), String> {
+    if postrider_relay::has_literal_wildcard(text) {
+        return Err("* and # stand for whole words, so put a dot before and after them".to_owned());
+    }
+    short(text)
+}
+
 pub(super) fn type_name(text: &str) -> Result<(), String> {
     require(super::split_type_name(text).is_some())
 }

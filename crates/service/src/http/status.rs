@@ -152,7 +152,7 @@ pub struct Events {
     /// Quarantined, by reason.
     #[serde(default)]
     pub(crate) quarantined: BTreeMap<String, u64>,
-    /// Returned by the broker and given up because `quarantine.unrouted` is `accept` or `drop`.
+    /// Returned by the broker and given up because of `quarantine.unrouted` or `rabbitmq.optional_keys`.
     #[serde(default)]
     pub(crate) unrouted: u64,
     /// Replication messages that were not events, by operation.

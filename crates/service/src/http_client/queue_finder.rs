@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, bail};
 use postrider_rabbitmq::Endpoint;
+pub use postrider_relay::matches_topic;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -207,23 +208,6 @@ fn matches_headers(arguments: &Value, headers: &Headers) -> bool {
     if mode.starts_with("any") { results.any(|matches| matches) } else { results.all(|matches| matches) }
 }
 
-/// Whether a binding of a topic exchange matches a key. `*` stands for one word and `#` for any number.
-pub fn matches_topic(pattern: &str, key: &str) -> bool {
-    let words: Vec<_> = key.split('.').filter(|_| !key.is_empty()).collect();
-    // The numbers of words that the pattern so far can have consumed.
-    let mut consumed = BTreeSet::from([0]);
-    for part in pattern.split('.').filter(|_| !pattern.is_empty()) {
-        let Some(&least) = consumed.first() else { return false };
-        let fits = |at: &usize| words.get(*at).is_some_and(|word| part == "*" || part == *word);
-        consumed = if part == "#" {
-            (least..=words.len()).collect()
-        } else {
-            consumed.into_iter().filter(fits).map(|at| at + 1).collect()
-        };
-    }
-    consumed.contains(&words.len())
-}
-
 fn is_down(queue: &Value) -> bool {
     let nodes = |key: &str| queue[key].as_array().map(Vec::len);
     let lacks_majority = nodes("online").zip(nodes("members")).is_some_and(|(online, all)| online * 2 <= all);
@@ -254,23 +238,6 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-
-    #[test]
-    fn topic_patterns_match_by_word() {
-        for (pattern, key, expected) in [
-            ("order.*", "order.placed", true),
-            ("order.*", "order", false),
-            ("order.*", "order.a.b", false),
-            ("order.#", "order", true),
-            ("#.paid.#", "a.b.paid", true),
-            ("#.*.x", "x", false),
-            ("#", "", true),
-            ("*", "", false),
-            ("order", "orders", false),
-        ] {
-            assert_eq!(matches_topic(pattern, key), expected, "{pattern} {key}");
-        }
-    }
 
     #[test]
     fn header_bindings_match_all_or_any() {

@@ -55,7 +55,7 @@ declare_metrics! {
     UNROUTED = counter(
         "postrider_events_unrouted_total",
         &[],
-        "Events that no queue was bound for, given up by quarantine.unrouted = accept or drop.",
+        "Events that no queue was bound for, given up by rabbitmq.optional_keys or quarantine.unrouted.",
     );
     IGNORED = counter(
         "postrider_events_ignored_total",

@@ -16,12 +16,15 @@ fn unrouted_hint(exchange: &str, routing_key: &str) -> &'static str {
     match (exchange, routing_key) {
         ("", "") => "they have neither an exchange nor a routing key, so check the configuration",
         ("", _) => "declare the queue and run `postrider quarantine retry --reason unrouted`",
-        _ => "bind one and run `postrider quarantine retry --reason unrouted`",
+        _ => {
+            "bind one, or add the key to rabbitmq.optional_keys if it needs none, and run \
+             `postrider quarantine retry --reason unrouted`"
+        }
     }
 }
 
 /// Writes one notice to the log.
-pub(crate) fn log_notice(notice: &Notice, drops_unrouted: bool) {
+pub(crate) fn log_notice(notice: &Notice) {
     match notice {
         Notice::Quarantined { position, reason, detail, followers } => {
             warn!(%position, %reason, followers, "event quarantined: {}", escape(detail));
@@ -35,7 +38,7 @@ pub(crate) fn log_notice(notice: &Notice, drops_unrouted: bool) {
         Notice::PutBack { position, reason, detail } => {
             warn!(%position, %reason, "event from the quarantine failed and is parked again: {}", escape(detail));
         }
-        Notice::BadRoute { exchange, routing_key, reason: Reason::Unrouted, .. } if drops_unrouted => {
+        Notice::DroppedRoute { exchange, routing_key } => {
             let (exchange, routing_key) = (&**exchange, &**routing_key);
             info!(exchange, routing_key, "no queue is bound for this route, so its events are dropped");
         }

@@ -18,7 +18,7 @@ use futures_util::future::OptionFuture;
 use postrider_postgres::{Error, FatalProblem, RelayTarget};
 use postrider_rabbitmq::{Event, Publisher, State};
 use postrider_relay::quarantine::task::{TaskId, TaskResult};
-use postrider_relay::{Frame, Now, Output, Relay, Unrouted};
+use postrider_relay::{Frame, Now, Output, Relay};
 use tracing::{info, warn};
 
 use super::log_messages;
@@ -91,7 +91,6 @@ pub struct MainLoop<S> {
 /// The values from the configuration, which never change.
 struct Settings {
     target: RelayTarget,
-    drops_unrouted: bool,
     stalled_after: Duration,
     drain_timeout: Duration,
 }
@@ -122,7 +121,6 @@ impl<S: EventSource> MainLoop<S> {
         Ok(Self {
             settings: Settings {
                 target: target.clone(),
-                drops_unrouted: config.quarantine.unrouted == Unrouted::Drop,
                 stalled_after: config.http.stalled_after,
                 drain_timeout: config.limits.drain_timeout,
             },
@@ -224,7 +222,7 @@ impl<S: EventSource> MainLoop<S> {
                 Output::Outcomes(outcomes) => {
                     self.health_state.events.broadcast(self.now().unix_us, &outcomes);
                 }
-                Output::Notice(notice) => log_messages::log_notice(&notice, self.settings.drops_unrouted),
+                Output::Notice(notice) => log_messages::log_notice(&notice),
             }
         }
         self.acknowledge(None);

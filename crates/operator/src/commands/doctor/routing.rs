@@ -82,7 +82,7 @@ pub(super) async fn unbound_routes(
 ) -> Option<Finding> {
     let (finder, mut answers, mut unbound) = (QueueFinder::new(config)?, Answers::new(), Vec::new());
     for (exchange, keys) in destinations.iter().take(EXCHANGES_MAX) {
-        for key in keys {
+        for key in keys.iter().filter(|key| !config.rabbitmq.is_optional(key)) {
             if finder.bound(exchange, key, None, &mut answers).await.ok()?.is_empty() {
                 unbound.push(escape(&route::describe(exchange, key)));
             }
@@ -92,7 +92,7 @@ pub(super) async fn unbound_routes(
     let why = if level == Level::Note {
         "their events are dropped"
     } else {
-        "their events are quarantined; bind a queue, or set quarantine.unrouted = \"drop\" if they need no subscriber"
+        "their events are quarantined; bind a queue, or add their keys to rabbitmq.optional_keys if they need no subscriber"
     };
     (!unbound.is_empty()).then(|| Finding::broker(Code::Unbound, level, what, why))
 }

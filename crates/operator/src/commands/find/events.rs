@@ -237,6 +237,8 @@ fn judge(event: &mut Event, row: &FoundRow, due_us: Option<i64>, now_us: i64, co
             .to_owned();
             if config.quarantine.unrouted.discards() {
                 detail += "; RabbitMQ has dropped it if no queue was bound (quarantine.unrouted)";
+            } else if event.routes.iter().any(|route| config.rabbitmq.is_optional(&route.routing_key)) {
+                detail += "; RabbitMQ has dropped it if no queue was bound (rabbitmq.optional_keys)";
             }
             let age_us = row.time_us.map(|time_us| u128::try_from(now_us - time_us).unwrap_or(0));
             let is_old = config.quarantine.retention.zip(age_us).is_some_and(|(kept, age_us)| age_us > kept.as_micros());

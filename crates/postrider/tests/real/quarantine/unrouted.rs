@@ -1,10 +1,10 @@
-//! Unroutable events under each value of `quarantine.unrouted`.
+//! Unroutable events under each value of `quarantine.unrouted`, and with `rabbitmq.optional_keys`.
 
 use anyhow::Result;
 use serde_json::json;
 use testenv::consumer::{Queue, QueueKind};
 
-use crate::support::{LIMIT, RelayProcess, TestEnv};
+use crate::support::{LIMIT, RelayProcess, TestEnv, expect};
 
 /// Binds `order.placed` only, so that `order.cancelled` is unroutable.
 async fn setup(unrouted: &str) -> Result<TestEnv> {
@@ -33,7 +33,12 @@ async fn write(env: &TestEnv, aggregate: &str, event_type: &str) -> Result<Strin
 /// Checks that the route and the fix are logged once.
 async fn expect_hint(relay: &RelayProcess) -> Result<()> {
     let line = relay.wait_log("unroutable: events of this route go to quarantine", LIMIT).await?;
-    for part in ["order.cancelled", "no queue is bound", "postrider quarantine retry --reason unrouted"] {
+    for part in [
+        "order.cancelled",
+        "no queue is bound",
+        "rabbitmq.optional_keys",
+        "postrider quarantine retry --reason unrouted",
+    ] {
         assert!(line.contains(part), "expected {part:?} in {line}");
     }
     assert_eq!(
@@ -111,6 +116,41 @@ async fn accept_policy_acknowledges_and_counts_the_event() -> Result<()> {
     env.wait_acknowledged().await?;
     relay.wait_metric("postrider_events_unrouted_total", &[], 2.0).await?;
     relay.wait_ready(LIMIT).await?;
+    env.expect_empty_queue().await?;
+    relay.expect_drain().await
+}
+
+#[tokio::test]
+async fn only_the_optional_keys_need_no_subscriber() -> Result<()> {
+    let mut env = setup("key").await?;
+    let mut relay = env.start_relay().await?;
+    let mut held_up = Vec::new();
+    for aggregate in ["1", "2"] {
+        write(&env, aggregate, "issued").await?;
+        held_up.push(write(&env, aggregate, "placed").await?);
+    }
+    env.wait_states(&[("1", "parked"), ("1", "parked"), ("2", "parked"), ("2", "parked")]).await?;
+    relay.expect_drain().await?;
+
+    let (_, error) =
+        expect(&env.admin.clone().set("rabbitmq.optional_keys", "order.iss*"), "config", 2).await?;
+    assert!(error.contains("whole words"), "{error}");
+    // The automatic retry frees the quarantined events. An optional key that has a queue is delivered as before.
+    env.set("rabbitmq.optional_keys", "*.issued, order.placed");
+    env.set("quarantine.auto_retry", "true");
+    let mut relay = env.start_relay().await?;
+    env.wait_messages(&held_up).await?;
+    write(&env, "3", "issued").await?;
+    let behind = write(&env, "3", "placed").await?;
+    assert_eq!(env.next_message().await?.message_id(), behind);
+    relay.wait_metric("postrider_events_unrouted_total", &[], 3.0).await?;
+    assert_eq!(relay.count_lines("so its events are dropped"), 1, "{}", relay.log_text());
+
+    write(&env, "4", "cancelled").await?;
+    write(&env, "4", "placed").await?;
+    relay.wait_log("event quarantined", LIMIT).await?;
+    relay.wait_metric("postrider_quarantine_events", &[], 2.0).await?;
+    relay.wait_metric("postrider_events_unrouted_total", &[], 3.0).await?;
     env.expect_empty_queue().await?;
     relay.expect_drain().await
 }

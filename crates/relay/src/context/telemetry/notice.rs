@@ -56,6 +56,13 @@ pub enum Notice {
         /// The error text.
         detail: String,
     },
+    /// No queue is bound for a route that needs none, so its messages are dropped.
+    DroppedRoute {
+        /// The exchange.
+        exchange: Arc<str>,
+        /// The routing key.
+        routing_key: Box<str>,
+    },
     /// Messages on a route are being returned, nacked or left unconfirmed.
     BadRoute {
         /// The exchange.

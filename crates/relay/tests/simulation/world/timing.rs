@@ -11,6 +11,7 @@ use postrider_relay::{Broker, Output, Reason, Unrouted};
 use super::World;
 use super::ending::Ending;
 use crate::settings::LANES;
+use crate::settings::is_optional;
 
 /// The tasks of the current session.
 #[derive(Default)]
@@ -90,6 +91,8 @@ impl World {
         assert_eq!(row.cause, cause, "{row:?}");
         if row.reason == Reason::Unrouted && row.replay.is_none() {
             assert_eq!(row.scope == Scope::Event, self.settings.unrouted == Unrouted::Event, "{row:?}");
+            let id = row.message.message_id.as_deref().expect("an unrouted message has an id");
+            assert!(!is_optional(&self.settings, crate::wal::event(id)), "{row:?} needs no queue");
         }
     }
 

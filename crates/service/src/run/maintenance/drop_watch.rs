@@ -1,4 +1,4 @@
-//! Notices when `quarantine.unrouted` drops every event.
+//! Notices when every event is dropped as unrouted.
 
 use std::time::{Duration, Instant};
 
