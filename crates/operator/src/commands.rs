@@ -10,6 +10,7 @@ mod find;
 mod from_table;
 mod inbox;
 mod init;
+mod listing;
 mod live;
 mod parked;
 mod preview;

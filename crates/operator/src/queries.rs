@@ -1,5 +1,8 @@
 //! Queries behind the operator commands `quarantine`, `scheduled`, `replay`, `find`, `verify`, `erase` and `inbox`.
 //!
+//! A row can have any size, so a query that returns content passes one row at a time to its caller, which keeps only a summary.
+//! A caller that needs whole rows keeps about [`CONTENT_BYTES`] of them.
+//!
 //! This file has the check of the publication for `doctor --fix`, which belongs to none of them.
 
 mod backlogs;
@@ -24,7 +27,7 @@ use postrider_postgres::{Admin, Error, RelayTarget, TableName};
 pub(crate) use backlogs::wait_for_backlogs;
 pub use column_values::DeclaredValues;
 pub(crate) use column_values::{count_values, declared_values};
-pub(crate) use events::{is_earlier, outbox_rows_by_id, resolve_time};
+pub(crate) use events::{is_earlier, outbox_rows_by_id, resolve_time, sizes_by_id};
 pub use events::{payload, payloads};
 pub use find::scan::{Age, Examined, Page, Scan, ScannedRow, Selection, Standing};
 pub(crate) use find::{find_events, has_stored_events};
@@ -43,8 +46,11 @@ pub(crate) use requests::{
 };
 pub(crate) use scheduled::{sample_pending, scheduled_events};
 pub(crate) use stored_events::{retried_positions, stored_events_at};
-pub(crate) use table_sample::{describe_table, read_last_rows, read_recent_rows, read_unsent_rows};
+pub(crate) use table_sample::describe_table;
 pub use unread::Unread;
+
+/// How much of the events' content a command holds at a time. A larger event is held alone.
+pub(crate) const CONTENT_BYTES: usize = 8 << 20;
 
 /// Lists the tables that publication $1 names outside the schema `postrider`.
 const OTHER_TABLES: &str = "

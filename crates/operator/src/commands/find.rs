@@ -2,13 +2,13 @@
 
 mod advice;
 pub(super) mod events;
+mod payloads;
 pub(super) mod queues;
 
 use std::process::ExitCode;
 
 use postrider_relay::Position;
 use postrider_service::config::Config;
-use postrider_service::output::payload::Payload;
 use postrider_service::output::table::{Table, count, escape, escape_or_dash, or_dash};
 use postrider_service::output::{notice, print, print_json, suggest};
 use serde::Serialize;
@@ -19,6 +19,7 @@ use super::status::local_relay_status;
 use super::{connect_to_relay, selection};
 use crate::cli::Find;
 use crate::queries;
+use crate::queries::events::Place;
 use crate::queries::find::Outstanding;
 use postrider_postgres::preflight::Intent;
 
@@ -67,9 +68,9 @@ pub(super) struct Event {
     queues: Option<Vec<String>>,
     detail: String,
     pub(super) next_step: Option<String>,
-    /// Only with `--payload`.
-    #[serde(flatten)]
-    payload: Option<Payload>,
+    /// Where the outbox row is.
+    #[serde(skip)]
+    place: Option<Place>,
     #[serde(skip)]
     pub(super) stored_at: Option<Position>,
     /// The row does not match `outbox.only` now.
@@ -107,7 +108,7 @@ pub async fn find(config: &Config, args: &Find) -> anyhow::Result<ExitCode> {
     let target = selection::target(config, args.filter.table.as_ref())?;
     let admin = connect_to_relay(config, Intent::ReadTables).await?;
     let filter = selection::resolve(&admin, &target, &args.filter).await?;
-    let (mut reader, mut mapped) = (RowReader::new(config, args.payload), Vec::new());
+    let (mut reader, mut mapped) = (RowReader::new(config), Vec::new());
     let found = queries::find_events(
         &admin,
         &target,
@@ -120,7 +121,7 @@ pub async fn find(config: &Config, args: &Find) -> anyhow::Result<ExitCode> {
     )
     .await?;
     let mapped = mapped.into_iter().collect::<anyhow::Result<_>>()?;
-    let mut events = events::collect(&admin, config, &found, mapped, args.payload).await?;
+    let mut events = events::collect(&admin, config, &found, mapped).await?;
     let omitted = events.len().saturating_sub(args.limit as usize);
     events.drain(..omitted);
     queues::look_up(config, &mut events).await;
@@ -137,9 +138,13 @@ pub async fn find(config: &Config, args: &Find) -> anyhow::Result<ExitCode> {
         for event in &mut events {
             event.next_step = event.own_next_step();
         }
-        print_json(&events)?;
     } else if !events.is_empty() {
         print(&page(&events))?;
+    }
+    if args.payload {
+        payloads::print_all(&admin, config, &target, &events, found.now_us, args.output.json).await?;
+    } else if args.output.json {
+        print_json(&events)?;
     }
     if omitted > 0 {
         notice(&format!(
@@ -187,10 +192,6 @@ fn page(events: &[Event]) -> String {
         };
         page.extend([format!("\n{which}, {}: {}\n", state_name(first), escape(&first.detail))]);
         page.extend(next_step.map(|step| format!("  next: {}\n", escape(&step))));
-    }
-    for event in events {
-        let id = escape_or_dash(event.message_id.as_deref());
-        page.extend(event.payload.iter().map(|payload| format!("\npayload of {id}:\n{}", payload.lines())));
     }
     page
 }

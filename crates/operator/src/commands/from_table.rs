@@ -13,7 +13,7 @@ use postrider_service::output::{notice, print, print_json};
 
 use super::{connect, exit_code, status_column};
 use crate::queries;
-use crate::queries::table_sample::TableSample;
+use crate::queries::table_sample::{Rows, TableSample};
 use guess::{Proposal, Status};
 
 /// The rows from which the unit of a numeric time and the format of a text payload are inferred.
@@ -37,7 +37,7 @@ pub async fn from_table(config: &Config, name: &TableName, json: bool) -> anyhow
             proposal.guess_due(&table);
         }
     } else {
-        if let Err(error) = queries::read_recent_rows(&admin, &mut table, SAMPLE_ROWS).await {
+        if let Err(error) = table.keep(&admin, Rows::Recent(SAMPLE_ROWS)).await {
             notice(&format!("using only column names and types: {error}"));
         }
         let status = read_status(&admin, &table).await;

@@ -1,7 +1,7 @@
 //! `postrider parked`: lists, shows, retries or discards messages in a consumer's parking queue.
 //!
 //! A quorum queue counts a delivery against each message that is not put back properly. The queue is therefore
-//! closed after an error or a signal too, and `list` and `show` print only after closing it.
+//! closed after an error or a signal too, and `list` and `show` print after closing it, unless the output is too large to hold.
 
 mod delayed;
 mod format;
@@ -15,11 +15,12 @@ use anyhow::{Context, bail};
 use postrider_rabbitmq::{ParkedMessage, ParkingQueue};
 use postrider_service::config::{Config, build};
 use postrider_service::output::table::{self, print_table};
-use postrider_service::output::{JsonArray, notice, print, print_json};
+use postrider_service::output::{notice, print_json};
 
 use super::EXIT_USAGE;
+use super::listing::Listing;
 use crate::cli::{Parked, Selection};
-use format::Summary;
+use format::{Details, Summary};
 use interrupt::InterruptGuard;
 use send_back::{Destination, InboxCheck, Outcome, Report};
 
@@ -29,10 +30,15 @@ const BATCH: u16 = 100;
 /// Runs a subcommand of `postrider parked`.
 pub async fn parked(config: &Config, command: &Parked) -> anyhow::Result<ExitCode> {
     match command {
-        Parked::List { selection, output } => list(&inspect(config, selection).await?.0, output.json),
+        Parked::List { selection, output } => {
+            let summarize = |message: &ParkedMessage| Ok(Summary::of(message));
+            list(&inspect(config, selection, summarize).await?.0, output.json)
+        }
         Parked::Show { payload, selection, output } => {
-            let (messages, counts) = inspect(config, selection).await?;
-            show(&messages, *payload, output.json)?;
+            let mut listing = Listing::new(output.json);
+            let show = |message: &ParkedMessage| listing.push(&Details::of(message, *payload), Details::text);
+            let (_, counts) = inspect(config, selection, show).await?;
+            listing.end()?;
             counts.require_match(selection).map(|()| ExitCode::SUCCESS)
         }
         Parked::Retry { consumer, to_queue, by_exchange, args } => {
@@ -49,7 +55,8 @@ pub async fn parked(config: &Config, command: &Parked) -> anyhow::Result<ExitCod
         Parked::Discard { yes, unmarked, args } => {
             let (selection, json) = (args.selection("discard")?, args.output.json);
             if !*yes {
-                let (messages, counts) = inspect(config, selection).await?;
+                let weigh = |message: &ParkedMessage| Ok((message.is_marked(), message.body().len() as u64));
+                let (messages, counts) = inspect(config, selection, weigh).await?;
                 let code = preview_discard(&messages, &selection.queue, *unmarked, json)?;
                 if args.all && selection.limit.is_none() && counts.unread() > 0 {
                     notice(&format!(
@@ -101,12 +108,16 @@ async fn with_queue<T>(
     Ok((value, reader.counts))
 }
 
-/// Returns the selected messages, which are already back in the queue.
-async fn inspect(config: &Config, selection: &Selection) -> anyhow::Result<(Vec<ParkedMessage>, Counts)> {
+/// Returns what `keep` makes of each selected message. They are already back in the queue.
+async fn inspect<T>(
+    config: &Config,
+    selection: &Selection,
+    mut keep: impl FnMut(&ParkedMessage) -> anyhow::Result<T>,
+) -> anyhow::Result<(Vec<T>, Counts)> {
     with_queue(config, selection, false, async |reader| {
         let mut messages = Vec::new();
         while let Some(message) = reader.next().await? {
-            messages.push(message);
+            messages.push(keep(&message)?);
         }
         Ok(messages)
     })
@@ -143,14 +154,14 @@ impl QueueReader<'_> {
     }
 
     async fn read(&mut self) -> anyhow::Result<Option<ParkedMessage>> {
-        let message = self.queue.next().await?;
+        let message = Box::pin(self.queue.next()).await?;
         let count = u16::try_from(self.counts.unread()).map_or(BATCH, |unread| unread.min(BATCH));
-        // The messages that stay in the queue are held in memory, so their number is limited.
+        // If so many messages stay in the queue, the others probably would too.
         if message.is_some() || !self.is_unlimited || count == 0 || self.queue.kept() >= usize::from(BATCH) {
             return Ok(message);
         }
-        Box::pin(self.queue.read_more(count)).await?;
-        Ok(self.queue.next().await?)
+        self.queue.read_more(count);
+        Ok(Box::pin(self.queue.next()).await?)
     }
 }
 
@@ -191,24 +202,12 @@ impl Counts {
     }
 }
 
-fn list(messages: &[ParkedMessage], json: bool) -> anyhow::Result<ExitCode> {
-    let messages: Vec<_> = messages.iter().map(Summary::of).collect();
+fn list(messages: &[Summary], json: bool) -> anyhow::Result<ExitCode> {
     if json {
         return print_json(&messages);
     }
     print_table(&format::HEADER, messages.iter().map(Summary::cells))?;
     Ok(ExitCode::SUCCESS)
-}
-
-fn show(messages: &[ParkedMessage], payload: bool, json: bool) -> anyhow::Result<()> {
-    let mut array = json.then(JsonArray::default);
-    for (index, message) in messages.iter().enumerate() {
-        match &mut array {
-            Some(array) => array.print(&[format::Details::of(message, payload)])?,
-            None => print(&format::text(message, payload, index == 0))?,
-        }
-    }
-    array.map_or(Ok(()), JsonArray::end)
 }
 
 async fn retry(
@@ -254,14 +253,14 @@ async fn discard(reader: &mut QueueReader<'_>, unmarked: bool, json: bool) -> an
     report.end()
 }
 
-/// Reports what `discard --yes` would delete.
+/// Reports what `discard --yes` would delete. Each of `messages` has whether it is marked, and its size.
 fn preview_discard(
-    messages: &[ParkedMessage],
+    messages: &[(bool, u64)],
     queue: &str,
     unmarked: bool,
     json: bool,
 ) -> anyhow::Result<ExitCode> {
-    let (marked, others): (Vec<_>, Vec<_>) = messages.iter().partition(|message| message.is_marked());
+    let (marked, others): (Vec<_>, Vec<_>) = messages.iter().copied().partition(|(is_marked, _)| *is_marked);
     if messages.is_empty() {
         Report::new(json).end()?;
     }
@@ -286,6 +285,6 @@ fn preview_discard(
     Ok(ExitCode::from(EXIT_USAGE))
 }
 
-fn total_size(messages: &[&ParkedMessage]) -> String {
-    table::bytes(messages.iter().map(|message| message.body().len() as u64).sum::<u64>())
+fn total_size(messages: &[(bool, u64)]) -> String {
+    table::bytes(messages.iter().map(|(_, bytes)| bytes).sum::<u64>())
 }

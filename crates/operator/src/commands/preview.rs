@@ -5,20 +5,23 @@ use std::collections::BTreeMap;
 use std::process::ExitCode;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use postrider_postgres::{TableName, preflight};
+use postrider_postgres::{Admin, preflight};
 use postrider_relay::{
-    AggregateKey, EpochUnit, Frame, HeaderValue, Item, Mapper, Message, Position, Reason, UnmappableRow,
+    AggregateKey, EpochUnit, EventRow, HeaderValue, Message, Position, Reason, UnmappableRow,
 };
 use postrider_service::config::{Config, build};
+use postrider_service::output::notice;
 use postrider_service::output::payload::Payload;
 use postrider_service::output::table::{escape, properties};
-use postrider_service::output::{notice, print, print_json};
 use serde::Serialize;
 
+use super::listing::Listing;
+use super::selection::RowMapper;
 use super::{column_types, connect, exit_code, reply_to, row_selection};
 use crate::cli::Preview;
 use crate::queries;
-use crate::queries::table_sample::TableSample;
+use crate::queries::events::OutboxRow;
+use crate::queries::table_sample::{Rows, TableSample};
 
 /// One message, or the reason why there is none. Also one element of the `--json` output.
 #[derive(Default, Serialize)]
@@ -42,16 +45,19 @@ pub async fn preview(config: &Config, args: Preview) -> anyhow::Result<ExitCode>
     let admin = connect(config).await?;
     let target = build::target(config)?;
     let time = config.outbox.columns().occurred_at.column;
-    let (mut entries, mut problems) = (Vec::new(), Vec::new());
+    let (mut listing, mut problems, mut has_refusals) = (Listing::new(args.output.json), Vec::new(), false);
     for name in target.tables() {
-        let mut table = queries::describe_table(&admin, name).await?;
+        let table = queries::describe_table(&admin, name).await?;
         let mismatches = column_types::check(&config.outbox, name, &table);
         problems.extend(mismatches.iter().map(|mismatch| format!("{}: {}", mismatch.what, mismatch.fix)));
-        table.read_latest_rows(&admin, EpochUnit::split(&time).0, args.limit).await?;
-        if table.rows.is_empty() {
+        let rows = Rows::Latest(EpochUnit::split(&time).0, args.limit);
+        let print = |entry: Entry| {
+            has_refusals |= entry.reason.is_some();
+            listing.push(&Entry { table: name.to_string(), ..entry }, Entry::text)
+        };
+        if map_rows(&admin, config, &table, rows, args.payload, print).await? == 0 {
             notice(&format!("{name} has no rows to preview"));
         }
-        entries.extend(map_rows(config, name, &table, args.payload)?);
     }
     problems.extend(
         preflight::inspect(&admin, &target)
@@ -66,67 +72,80 @@ pub async fn preview(config: &Config, args: Preview) -> anyhow::Result<ExitCode>
         .await
         .into_iter()
         .partition(|doubt| doubt.is_serious);
-    if args.output.json {
-        print_json(&entries)?;
-    } else {
-        print(&entries.iter().map(Entry::text).collect::<Vec<_>>().join("\n"))?;
-    }
+    listing.end()?;
     for problem in &problems {
         notice(problem);
     }
     for doubt in serious.iter().chain(&minor) {
         notice(&doubt.to_string());
     }
-    let is_clean =
-        problems.is_empty() && serious.is_empty() && entries.iter().all(|entry| entry.reason.is_none());
-    Ok(exit_code(is_clean))
+    Ok(exit_code(problems.is_empty() && serious.is_empty() && !has_refusals))
 }
 
 /// The exchange and the routing key of each message that the rows are mapped to.
-pub(super) fn destinations(config: &Config, name: &TableName, table: &TableSample) -> Vec<(String, String)> {
-    let destination =
-        |mut entry: Entry| entry.properties.remove("exchange").zip(entry.properties.remove("routing_key"));
-    map_rows(config, name, table, false).unwrap_or_default().into_iter().filter_map(destination).collect()
+pub(super) async fn destinations(
+    admin: &Admin,
+    config: &Config,
+    table: &TableSample,
+    rows: Rows<'_>,
+) -> anyhow::Result<Vec<(String, String)>> {
+    let mut destinations = Vec::new();
+    let note = |mut entry: Entry| {
+        destinations.extend(entry.properties.remove("exchange").zip(entry.properties.remove("routing_key")));
+        Ok(())
+    };
+    map_rows(admin, config, table, rows, false, note).await?;
+    Ok(destinations)
 }
 
-fn map_rows(
+/// Passes the entries of the selected rows to `visit`, and returns the number of rows.
+async fn map_rows(
+    admin: &Admin,
     config: &Config,
-    name: &TableName,
     table: &TableSample,
+    rows: Rows<'_>,
     with_payload: bool,
-) -> anyhow::Result<Vec<Entry>> {
-    let mut mapper = Mapper::new(build::mapping(config));
-    mapper.set_commit_time(SystemTime::now().duration_since(UNIX_EPOCH)?.as_micros().try_into()?);
-    let mut entries = Vec::new();
-    for (index, frame) in (0..).zip(table.frames()) {
-        let Frame::Change(bytes) = frame else { continue };
-        let row = match mapper.map_change(&bytes, Position { index, ..Position::default() })? {
-            Item::Event(row) => row,
-            Item::Ignored(_) | Item::SkippedTable(_) => {
-                let detail = Some("the row does not match outbox.only".to_owned());
-                entries.push(Entry { table: name.to_string(), action: "ignore", detail, ..Entry::default() });
-                continue;
-            }
-            _ => continue,
-        };
-        let (aggregate, further, first) = match row.result {
-            Ok(event) => (Some(event.aggregate), event.further, Ok(event.message)),
-            Err(mut row) => (row.aggregate.take(), std::mem::take(&mut row.further), Err(row)),
-        };
-        if let Some(event_type) = row.unlisted_type {
-            notice(&format!("message.type_names has no entry for {event_type:?}"));
+    mut visit: impl FnMut(Entry) -> anyhow::Result<()>,
+) -> anyhow::Result<u32> {
+    let mut mapper = RowMapper::new(build::mapping(config));
+    let now_us = SystemTime::now().duration_since(UNIX_EPOCH)?.as_micros().try_into()?;
+    let (mut index, mut result) = (0, Ok(()));
+    let map = |row: &OutboxRow| {
+        index += 1;
+        if result.is_ok() {
+            let event = mapper.map(row, Position { index, ..Position::default() }, now_us);
+            result = event.and_then(|event| describe(event, with_payload, &mut visit));
         }
-        let aggregate = aggregate.as_ref().map(AggregateKey::parts).map(|(kind, id)| format!("{kind}/{id}"));
-        let due =
-            row.due_us.map(|us| postrider_relay::rfc3339_us(us).unwrap_or_else(|| "infinity".to_owned()));
-        for result in std::iter::once(first).chain(further.into_iter().rev()) {
-            let entry =
-                result.map_or_else(Entry::unmappable, |message| Entry::message(&message, with_payload));
-            let detail = entry.detail.or_else(|| Some(format!("scheduled for {}", due.as_ref()?)));
-            entries.push(Entry { table: name.to_string(), aggregate: aggregate.clone(), detail, ..entry });
-        }
+    };
+    table.visit(admin, rows, map).await?;
+    result.map(|()| index)
+}
+
+/// Passes an entry for each message of a row to `visit`. `row` is `None` if the relay would ignore it.
+fn describe(
+    row: Option<EventRow>,
+    with_payload: bool,
+    mut visit: impl FnMut(Entry) -> anyhow::Result<()>,
+) -> anyhow::Result<()> {
+    let Some(row) = row else {
+        let detail = Some("the row does not match outbox.only".to_owned());
+        return visit(Entry { action: "ignore", detail, ..Entry::default() });
+    };
+    let (aggregate, further, first) = match row.result {
+        Ok(event) => (Some(event.aggregate), event.further, Ok(event.message)),
+        Err(mut row) => (row.aggregate.take(), std::mem::take(&mut row.further), Err(row)),
+    };
+    if let Some(event_type) = row.unlisted_type {
+        notice(&format!("message.type_names has no entry for {event_type:?}"));
     }
-    Ok(entries)
+    let aggregate = aggregate.as_ref().map(AggregateKey::parts).map(|(kind, id)| format!("{kind}/{id}"));
+    let due = row.due_us.map(|us| postrider_relay::rfc3339_us(us).unwrap_or_else(|| "infinity".to_owned()));
+    for result in std::iter::once(first).chain(further.into_iter().rev()) {
+        let entry = result.map_or_else(Entry::unmappable, |message| Entry::message(&message, with_payload));
+        let detail = entry.detail.or_else(|| Some(format!("scheduled for {}", due.as_ref()?)));
+        visit(Entry { aggregate: aggregate.clone(), detail, ..entry })?;
+    }
+    Ok(())
 }
 
 impl Entry {

@@ -1,22 +1,26 @@
 //! Rebuilds stored messages with this command's configuration, for `quarantine retry --remap`, `scheduled remap` and `doctor`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
+use std::slice::Chunks;
 
 use postrider_postgres::{Admin, RebuiltMessage, RelayTarget, marking};
 use postrider_relay::quarantine::{AggregateHash, StoredMessage};
-use postrider_relay::{EventRow, HeaderValue, Mapped, MappingSettings, Position, Role, Template};
+use postrider_relay::{Columns, EventRow, HeaderValue, Mapped, MappingSettings, Position, Role, Template};
 use postrider_service::config::{Config, build};
 use postrider_service::output::notice;
 use postrider_service::output::progress::Progress;
 use postrider_service::output::table::count;
 
 use crate::commands::selection::RowMapper;
-use crate::queries;
 use crate::queries::events::OutboxRow;
 use crate::queries::stored_events::StoredEvent;
+use crate::queries::{self, CONTENT_BYTES};
 
-/// The number of events whose outbox rows are read at once.
+/// The most events whose outbox rows are read at once.
 const BATCH: usize = 100;
+
+/// The most lines of the summary. Routing keys can be as many as the events.
+const SUMMARY_LINES: usize = 20;
 
 /// The parts of an event that a quarantine row has in columns of their own.
 const STORED_PARTS: [&str; 4] = ["id", "aggregate_type", "aggregate_id", "event_type"];
@@ -34,49 +38,111 @@ type Rebuilt = Result<RebuiltMessage, String>;
 pub(super) async fn remap(admin: &Admin, config: &Config, positions: &[Position]) -> anyhow::Result<u64> {
     let mut progress = Progress::begin("messages rebuilt", positions.len() as u64);
     let (mut summary, mut stored) = (BTreeMap::<(&str, String), u64>::new(), 0);
-    for batch in positions.chunks(BATCH) {
-        for result in rebuild(admin, config, batch).await? {
-            let line = match result {
-                Ok(rebuilt) if rebuilt.store(admin, &config.postgres.slot).await? => {
-                    stored += 1;
-                    ("rebuilt", describe(&rebuilt))
-                }
-                Ok(_) => ("did not rebuild", NOT_STORED.to_owned()),
-                Err(why) => ("did not rebuild", why),
-            };
-            *summary.entry(line).or_default() += 1;
-            progress.set_done(stored);
+    let mut rebuilder = Rebuilder::new(admin, config, positions).await?;
+    while let Some(result) = rebuilder.next().await? {
+        let line = match result {
+            Ok(rebuilt) if rebuilt.store(admin, &config.postgres.slot).await? => {
+                stored += 1;
+                ("rebuilt", describe(&rebuilt))
+            }
+            Ok(_) => ("did not rebuild", NOT_STORED.to_owned()),
+            Err(why) => ("did not rebuild", why),
+        };
+        *summary.entry(line).or_default() += 1;
+        if summary.len() > SUMMARY_LINES {
+            summary.pop_last();
         }
+        progress.set_done(stored);
     }
     drop(progress);
-    // Routing keys can be as many as the events.
-    for ((verb, what), events) in summary.iter().take(20) {
+    for ((verb, what), events) in &summary {
         notice(&format!("{verb} {}: {what}", count(*events, "event")));
     }
     Ok(stored)
 }
 
-/// Returns the message that each event at these positions would have now, or why it cannot be built.
-pub(super) async fn rebuild(
-    admin: &Admin,
-    config: &Config,
-    positions: &[Position],
-) -> anyhow::Result<Vec<Rebuilt>> {
-    let (target, settings) = (build::target(config)?, build::mapping(config));
-    // The relay has accepted these events, so a status column that has changed since must not hide them.
-    let mut mapper = RowMapper::new(MappingSettings { only: Vec::new(), ..settings.clone() });
-    let mut router = route_settings(&settings).map(RowMapper::new);
-    let events = queries::stored_events_at(admin, target.slot(), positions).await?;
-    let ids = events.iter().filter_map(|stored| stored.outbox_id.clone()).collect();
-    let rows = queries::outbox_rows_by_id(admin, &target, &settings.columns, ids).await?;
-    if config.outbox.marking().is_some() {
-        mapper.set_key_columns(marking::key_columns(admin, &target).await?);
+/// Builds the messages that stored events would have now, one at a time.
+pub(super) struct Rebuilder<'a> {
+    admin: &'a Admin,
+    target: RelayTarget,
+    columns: Columns,
+    mapper: RowMapper,
+    router: Option<RowMapper>,
+    batches: Chunks<'a, Position>,
+    /// The rest of the current batch, with the size of each event's outbox rows.
+    events: VecDeque<(StoredEvent, usize)>,
+    /// The outbox rows of the first `loaded` of those events.
+    rows: Vec<OutboxRow>,
+    loaded: usize,
+}
+
+impl<'a> Rebuilder<'a> {
+    pub(super) async fn new(
+        admin: &'a Admin,
+        config: &Config,
+        positions: &'a [Position],
+    ) -> anyhow::Result<Self> {
+        let (target, settings) = (build::target(config)?, build::mapping(config));
+        // The relay has accepted these events, so a status column that has changed since must not hide them.
+        let mut mapper = RowMapper::new(MappingSettings { only: Vec::new(), ..settings.clone() });
+        if config.outbox.marking().is_some() && !positions.is_empty() {
+            mapper.set_key_columns(marking::key_columns(admin, &target).await?);
+        }
+        Ok(Self {
+            admin,
+            target,
+            mapper,
+            router: route_settings(&settings).map(RowMapper::new),
+            columns: settings.columns,
+            batches: positions.chunks(BATCH),
+            events: VecDeque::new(),
+            rows: Vec::new(),
+            loaded: 0,
+        })
     }
-    let one = |stored: &StoredEvent| match from_outbox(&mut mapper, stored, &rows)? {
-        Some(result) => Ok(result),
-        None => from_stored_parts(router.as_mut(), &target, stored),
-    };
-    events.iter().map(one).collect()
+
+    /// Returns the message of the next event, or why it cannot be built.
+    pub(super) async fn next(&mut self) -> anyhow::Result<Option<Rebuilt>> {
+        while self.events.is_empty() {
+            let Some(batch) = self.batches.next() else { return Ok(None) };
+            self.measure(batch).await?;
+        }
+        if self.loaded == 0 {
+            self.load().await?;
+        }
+        self.loaded -= 1;
+        let Some((stored, _)) = self.events.pop_front() else { return Ok(None) };
+        Ok(Some(match from_outbox(&mut self.mapper, &stored, &self.rows)? {
+            Some(result) => result,
+            None => from_stored_parts(self.router.as_mut(), &self.target, &stored)?,
+        }))
+    }
+
+    async fn measure(&mut self, batch: &[Position]) -> anyhow::Result<()> {
+        let events = queries::stored_events_at(self.admin, self.target.slot(), batch).await?;
+        let ids = events.iter().filter_map(|stored| stored.outbox_id.clone()).collect();
+        let sizes = queries::sizes_by_id(self.admin, &self.target, &self.columns, ids).await?;
+        for stored in events {
+            let size = stored.outbox_id.as_ref().and_then(|id| sizes.get(id)).copied();
+            self.events.push_back((stored, size.unwrap_or(0)));
+        }
+        Ok(())
+    }
+
+    /// Reads the outbox rows of as many events as fit into memory, and of at least one.
+    async fn load(&mut self) -> anyhow::Result<()> {
+        let mut bytes = 0;
+        let fitting = self.events.iter().take_while(|(_, size)| {
+            bytes += size;
+            bytes <= CONTENT_BYTES
+        });
+        self.loaded = fitting.count().max(1);
+        let ids =
+            self.events.iter().take(self.loaded).filter_map(|(stored, _)| stored.outbox_id.clone()).collect();
+        self.rows.clear();
+        self.rows = queries::outbox_rows_by_id(self.admin, &self.target, &self.columns, ids).await?;
+        Ok(())
+    }
 }
 
 fn describe(RebuiltMessage { message, is_route_only, .. }: &RebuiltMessage) -> String {

@@ -6,7 +6,7 @@ use postrider_service::config::Outbox;
 use postrider_service::output::table::{count, escape};
 
 use super::status_column::{self, Counts};
-use crate::queries::table_sample::{TableColumn, TableSample};
+use crate::queries::table_sample::{Rows, TableColumn, TableSample};
 use crate::queries::{self, DeclaredValues};
 
 /// How many of a column's values a message lists.
@@ -45,8 +45,9 @@ pub(super) async fn doubts(admin: &Admin, target: &RelayTarget, outbox: &Outbox,
     }
     for name in &outbox.table {
         // Other checks report a missing table or privilege.
-        let Ok(mut table) = queries::describe_table(admin, name).await else { continue };
-        let _ = queries::read_last_rows(admin, &mut table).await;
+        let Ok(table) = queries::describe_table(admin, name).await else { continue };
+        let mut sample = table.narrowed(&filtered);
+        let _ = sample.keep(admin, Rows::Last).await;
         let counts = async |column: &str| {
             if scans {
                 queries::count_values(admin, &table, column).await.unwrap_or_default()
@@ -63,7 +64,7 @@ pub(super) async fn doubts(admin: &Admin, target: &RelayTarget, outbox: &Outbox,
                 doubts.push(filter_on_status(name, column, &wanted, &counts(column).await));
             }
             let by_catalog = filter_against_catalog(name, column, &wanted, &declared(column).await);
-            doubts.extend(by_catalog.or_else(|| filter_without_match(name, &table, column, &wanted)));
+            doubts.extend(by_catalog.or_else(|| filter_without_match(name, &sample, column, &wanted)));
         }
         if let Some(Marking::Status { column, published, unpublished }) = &marking {
             doubts.extend(unlisted_values(name, column, published, unpublished, &counts(column).await));

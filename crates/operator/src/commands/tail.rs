@@ -152,6 +152,11 @@ impl Printer {
             match serde_json::from_str(line)
                 .context("parse an event; check that the address belongs to a relay")?
             {
+                Line::Event(event) if self.payloads.is_some() => {
+                    if !print_while_open(&(std::mem::take(&mut text) + &self.event(&event).await?))? {
+                        return Ok(false);
+                    }
+                }
                 Line::Event(event) => text += &self.event(&event).await?,
                 Line::Lost { .. } if self.json => text += &(line.to_owned() + "\n"),
                 Line::Lost { lost } => {

@@ -1,6 +1,8 @@
 //! Selects events by id, aggregate, type and time, in the outbox tables and in `postrider.quarantine`, and looks up their
 //! payloads. The outbox is read with the operator's own privileges.
 
+use std::collections::HashMap;
+
 use postrider_postgres::connect::sqlstate::Operation;
 use postrider_postgres::outbox_table::{INTEGERS, Outbox, UUID};
 use postrider_postgres::quarantine::spellings::canonical_uuid;
@@ -34,6 +36,42 @@ pub struct OutboxRow {
     pub id: Option<String>,
     /// The event time in microseconds since the Unix epoch, if the table has one.
     pub(crate) time_us: Option<i64>,
+    /// Only [`last_rows`] sets this.
+    pub(crate) place: Option<Place>,
+}
+
+/// Where an outbox row was when it was read.
+#[derive(Clone, Debug)]
+pub(crate) struct Place {
+    table: u32,
+    /// The partition that stores the row, or the table itself.
+    relation: u32,
+    ctid: String,
+    xmin: String,
+}
+
+impl Place {
+    /// Reads the row again. If an update has moved it, it is found by its `id`, provided that no other row has that.
+    pub(crate) async fn read(
+        &self,
+        admin: &Admin,
+        outboxes: &[Outbox],
+        id: Option<&str>,
+    ) -> Result<Option<OutboxRow>, Error> {
+        let Self { table, relation, ctid, xmin } = self;
+        let Some(outbox) = outboxes.iter().find(|outbox| outbox.oid == *table) else { return Ok(None) };
+        let in_place = format!("o.tableoid = {relation} and o.ctid = '{ctid}' and o.xmin = '{xmin}'");
+        let moved = id.map(|id| outbox.has_id(&format!("{}::text", literal(id))));
+        for condition in std::iter::once(in_place).chain(moved) {
+            let (columns, from) = (row_columns(admin, outbox), outbox.from());
+            let statement = format!("select {columns} from {from} o where {condition} limit 2");
+            if let Ok([row]) = <[_; 1]>::try_from(read_rows(admin, outboxes, &statement, |row, _| row).await?)
+            {
+                return Ok(Some(row));
+            }
+        }
+        Ok(None)
+    }
 }
 
 impl OutboxRow {
@@ -42,7 +80,7 @@ impl OutboxRow {
         let names: Vec<_> = outbox.names().map(str::as_bytes).collect();
         let types: Vec<_> = outbox.columns.iter().map(|column| column.type_id).collect();
         let frames = [frames::relation(outbox.oid, &names, &types), frames::insert(outbox.oid, cells)];
-        Self { frames, id: None, time_us: None }
+        Self { frames, id: None, time_us: None, place: None }
     }
 
     /// A row of `table` with these text columns.
@@ -52,7 +90,7 @@ impl OutboxRow {
         let names: Vec<_> = names.map(str::as_bytes).collect();
         let cells: Vec<_> = columns.iter().map(|(_, value)| Some(value.as_bytes())).collect();
         let frames = [frames::relation(1, &names, &vec![TEXT; columns.len()]), frames::insert(1, &cells)];
-        Self { frames, id: None, time_us: None }
+        Self { frames, id: None, time_us: None, place: None }
     }
 }
 
@@ -163,7 +201,36 @@ pub(crate) async fn searchable_outboxes(
     Ok(outboxes)
 }
 
-/// Reads the outbox rows with these ids.
+/// Returns the size as text of the outbox rows with each of these ids.
+pub(crate) async fn sizes_by_id(
+    admin: &Admin,
+    target: &RelayTarget,
+    columns: &Columns,
+    ids: Vec<String>,
+) -> Result<HashMap<String, usize>, Error> {
+    let (what, mut sizes) = ("measure the events", HashMap::new());
+    if ids.is_empty() {
+        return Ok(sizes);
+    }
+    let filter = EventFilter { ids, ..EventFilter::default() };
+    let outboxes = searchable_outboxes(admin, target, columns, &filter).await?;
+    for outbox in &outboxes {
+        let Some(id) = outbox.part(Role::Id) else { continue };
+        let statement = format!(
+            "select format('%s', {id}) as id, octet_length(row(o.*)::text)::oid as size from {} o where {}",
+            outbox.from(),
+            filter.condition(outbox, columns)
+        );
+        source::create_helper_functions(admin, what, &statement).await?;
+        let rows = admin.query_within(what, Operation::Operate, SCAN_TIMEOUT, &statement, &[]).await;
+        for row in rows.map_err(|error| with_select_grants(admin, error, &outboxes))? {
+            *sizes.entry(row.get("id")).or_default() += row.get::<_, u32>("size") as usize;
+        }
+    }
+    Ok(sizes)
+}
+
+/// Reads the outbox rows with these ids. Choose them with [`sizes_by_id`], because all are held in memory.
 pub(crate) async fn outbox_rows_by_id(
     admin: &Admin,
     target: &RelayTarget,
@@ -187,11 +254,11 @@ pub(crate) async fn last_rows<T>(
     filter: &EventFilter,
     limit: u32,
     more: impl Fn(&Outbox) -> String,
-    keep: impl FnMut(OutboxRow, &tokio_postgres::Row) -> T,
+    mut keep: impl FnMut(OutboxRow, &tokio_postgres::Row) -> T,
 ) -> Result<Vec<T>, Error> {
     let table = |outbox: &Outbox| {
         format!(
-            "select e.number, {}, {}
+            "select e.number, o.tableoid as place_relation, o.ctid::text as place_ctid, o.xmin::text as place_xmin, {}, {}
              from e join {} o on o.tableoid = e.relation and o.ctid = e.place where e.outbox = {}",
             row_columns(admin, outbox),
             more(outbox),
@@ -209,6 +276,15 @@ pub(crate) async fn last_rows<T>(
         "with e as materialized (select * from ({ordered}) e order by e.number desc limit {limit}) {} order by 1",
         outboxes.iter().map(table).collect::<Vec<_>>().join(" union all ")
     );
+    let keep = |row: OutboxRow, result: &tokio_postgres::Row| {
+        let place = Place {
+            table: result.get("outbox"),
+            relation: result.get("place_relation"),
+            ctid: result.get("place_ctid"),
+            xmin: result.get("place_xmin"),
+        };
+        keep(OutboxRow { place: Some(place), ..row }, result)
+    };
     read_rows(admin, outboxes, &statement, keep).await
 }
 
@@ -238,7 +314,7 @@ pub(super) async fn read_rows<T>(
         Some(OutboxRow { id: row.get("id_text"), time_us: row.get("time_us"), ..cells })
     };
     let mut kept = Vec::new();
-    let query = admin.client().for_each_row(statement, |result| {
+    let query = admin.client().for_each_row(statement, &[], |result| {
         kept.extend(read(&result).map(|row| keep(row, &result)));
     });
     let result = admin.with_timeout(what, Operation::Operate, SCAN_TIMEOUT, query).await;

@@ -74,8 +74,8 @@ pub(crate) async fn submit_replay_rows(
     let what = "submit the replay requests";
     let statement = insert_statement(target, plan, rows, to, id);
     admin.begin(what).await?;
-    let inserted = query_locations(admin, what, &statement, rows).await?;
-    let ids: Vec<i64> = inserted.iter().map(|row| row.get("id")).collect();
+    let mut ids = Vec::<i64>::new();
+    query_locations(admin, what, &statement, rows, |row| ids.push(row.get("id"))).await?;
     let delete = include_str!("replay/delete_requests.sql");
     admin.query_within(what, Operation::Operate, SCAN_TIMEOUT, delete, &[(&ids, Type::INT8_ARRAY)]).await?;
     admin.with_timeout(what, Operation::Operate, SCAN_TIMEOUT, admin.client().end("commit")).await?;
@@ -271,9 +271,8 @@ impl ReplayPlan {
         let mut sizes = vec![0; rows.len()];
         for outbox in &self.outboxes {
             let size = "octet_length(row(o.*)::text)::oid as size";
-            for (at, row) in select_at(admin, "measure the events", outbox, size, rows).await? {
-                sizes[at] = row.get::<_, u32>("size") as usize;
-            }
+            let note = |at: usize, row: &Row| sizes[at] = row.get::<_, u32>("size") as usize;
+            select_at(admin, "measure the events", outbox, size, rows, note).await?;
         }
         Ok(sizes)
     }
@@ -313,12 +312,13 @@ impl ReplayPlan {
             let rows = self.page(number).await?;
             for outbox in &self.outboxes {
                 let Some(columns) = columns(outbox) else { continue };
-                for (at, row) in select_at(admin, what, outbox, &columns, &rows).await? {
-                    if is_unwanted(outbox, rows[at].index, &row) {
+                let judge = |at: usize, row: &Row| {
+                    if is_unwanted(outbox, rows[at].index, row) {
                         self.is_removed[rows[at].index] = true;
                         self.len -= 1;
                     }
-                }
+                };
+                select_at(admin, what, outbox, &columns, &rows, judge).await?;
             }
             examined += rows.len() as u64;
             on_progress(examined);
@@ -333,20 +333,21 @@ impl fmt::Debug for ReplayPlan {
     }
 }
 
-/// Reads `columns` for those of `rows` that are in this table. Each result comes with its index in `rows`.
+/// Reads `columns` for those of `rows` that are in this table. `visit` gets each result with its index in `rows`.
 async fn select_at(
     admin: &Admin,
     what: &str,
     outbox: &Outbox,
     columns: &str,
     rows: &[RowLocation],
-) -> Result<Vec<(usize, Row)>, Error> {
+    mut visit: impl FnMut(usize, &Row),
+) -> Result<(), Error> {
     if !rows.iter().any(|row| row.table == outbox.oid) {
-        return Ok(Vec::new());
+        return Ok(());
     }
     let statement = format!("select e.at::oid as at, {columns} {}", from_locations(outbox));
-    let found = query_locations(admin, what, &statement, rows).await?;
-    Ok(found.into_iter().map(|row| (row.get::<_, u32>("at") as usize - 1, row)).collect())
+    query_locations(admin, what, &statement, rows, |row| visit(row.get::<_, u32>("at") as usize - 1, &row))
+        .await
 }
 
 /// Identifies an outbox row of a plan.
@@ -421,7 +422,8 @@ async fn query_locations(
     what: &str,
     statement: &str,
     rows: &[RowLocation],
-) -> Result<Vec<Row>, Error> {
+    visit: impl FnMut(Row),
+) -> Result<(), Error> {
     let (tables, relations, ctids, xmins, ids): (Vec<_>, Vec<_>, Vec<_>, Vec<_>, Vec<_>) =
         rows.iter().map(|row| (row.table, row.relation, &row.ctid, &row.xmin, &row.id)).collect();
     let parameters: [Parameter<'_>; 5] = [
@@ -432,5 +434,6 @@ async fn query_locations(
         (&ids, Type::TEXT_ARRAY),
     ];
     source::create_helper_functions(admin, what, statement).await?;
-    admin.query_within(what, Operation::Operate, SCAN_TIMEOUT, statement, &parameters).await
+    let query = admin.client().for_each_row(statement, &parameters, visit);
+    admin.with_timeout(what, Operation::Operate, SCAN_TIMEOUT, query).await
 }

@@ -6,12 +6,12 @@ use postrider_postgres::outbox_table::Outbox;
 use postrider_postgres::preflight::untrusted_code::Access;
 use postrider_postgres::quarantine::looks_like_due_time;
 use postrider_postgres::quarantine::view::SCAN_TIMEOUT;
-use postrider_postgres::source::backfill::frames;
 use postrider_postgres::sql::quote::{comma_list, quoted};
 use postrider_postgres::{Admin, Error, FatalProblem, RelayTarget, TableName, TypeClass, preflight, source};
-use postrider_relay::{Columns, Frame, Role};
+use postrider_relay::{Columns, Role};
 
-use super::events::with_select_grants;
+use super::CONTENT_BYTES;
+use super::events::{OutboxRow, with_select_grants};
 
 /// The columns of a table that replication sends, and optionally some of its rows.
 #[derive(Clone, Debug)]
@@ -19,7 +19,7 @@ pub(crate) struct TableSample {
     pub(super) outbox: Outbox,
     /// The columns in table order.
     pub columns: Vec<TableColumn>,
-    /// Each row's values as PostgreSQL prints them, oldest row first. Filled by [`read_recent_rows`].
+    /// Each row's values as PostgreSQL prints them, oldest row first. Filled by [`Self::keep`].
     pub rows: Vec<Vec<Option<Vec<u8>>>>,
 }
 
@@ -78,72 +78,114 @@ pub(crate) async fn describe_table(admin: &Admin, name: &TableName) -> Result<Ta
     Ok(TableSample { columns: columns.collect(), outbox, rows: Vec::new() })
 }
 
-/// Reads the `limit` most recently written rows into `table`. This scans the table.
-pub(crate) async fn read_recent_rows(
-    admin: &Admin,
-    table: &mut TableSample,
-    limit: u32,
-) -> Result<(), Error> {
-    read_rows(admin, table, &format!("order by age(o.xmin), o.ctid desc limit {limit}")).await
-}
-
-/// Reads some rows from the last pages of the table, which are usually recent, without scanning it.
-pub(crate) async fn read_last_rows(admin: &Admin, table: &mut TableSample) -> Result<(), Error> {
-    let pages =
-        format!("pg_relation_size({}::oid) / current_setting('block_size')::bigint", table.outbox.oid);
-    let is_late = format!("o.ctid >= (select format('(%s,0)', greatest({pages} - 2, 0))::tid)");
-    read_rows(admin, table, &format!("where {is_late} limit 50")).await
-}
-
-/// Reads one unmarked row for each combination of the columns that usually decide its route. It reads none if the target marks
-/// no rows, and fails if the search takes more than a few seconds.
-pub(crate) async fn read_unsent_rows(
-    admin: &Admin,
-    table: &mut TableSample,
-    target: &RelayTarget,
-) -> Result<(), Error> {
-    table.rows.clear();
-    let Some(marking) = &target.marking else { return Ok(()) };
-    let outbox = &table.outbox;
-    let roles = [Role::AggregateType, Role::EventType, Role::RoutingKey, Role::Exchange];
-    let columns = roles.iter().filter_map(|role| outbox.find_column(&target.mapping.get(*role).column));
-    let route = comma_list(columns.map(|column| format!("{}::text", column.reference())));
-    let is_unmarked = Mark::find(outbox, marking)?.is_unmarked;
-    let clauses = format!(
-        "where {is_unmarked} and o.ctid = any (array(
-           select distinct on (array[{route}]::text[]) o.ctid from {} o where {is_unmarked} limit 200))",
-        outbox.from()
-    );
-    admin.rehearse("read the unsent rows", read_rows(admin, table, &clauses)).await
-}
-
-/// Reads the rows `o` that the SQL `clauses` select.
-async fn read_rows(admin: &Admin, table: &mut TableSample, clauses: &str) -> Result<(), Error> {
-    let (what, outbox) = ("read recent rows", &table.outbox);
-    preflight::require_trusted_code(admin, &outbox.name, Access::Select).await?;
-    let (cells, from) = (outbox.bytes(admin.encoding()), outbox.from());
-    let statement = format!("select {cells} from (select * from {from} o {clauses}) o");
-    source::create_helper_functions(admin, what, &statement).await?;
-    let rows = admin.query_within(what, Operation::Operate, SCAN_TIMEOUT, &statement, &[]).await;
-    let rows = rows.map_err(|error| with_select_grants(admin, error, std::slice::from_ref(outbox)))?;
-    table.rows = rows.iter().rev().map(|row| row.get(0)).collect();
-    Ok(())
+/// Selects some rows of a table.
+#[derive(Clone, Copy)]
+pub(crate) enum Rows<'a> {
+    /// This many of the most recently written rows. Finding them scans the table.
+    Recent(u32),
+    /// If an index begins with this column, the given number of rows with the latest times in it. Otherwise [`Self::Recent`].
+    Latest(&'a str, u32),
+    /// Some rows from the last pages of the table, which are usually recent. This needs no scan.
+    Last,
+    /// One unmarked row for each combination of the columns that usually decide its route, if the target marks rows. The
+    /// search fails if it takes more than a few seconds.
+    Unsent(&'a RelayTarget),
 }
 
 impl TableSample {
-    /// Reads the `limit` latest rows. If an index begins with the column `time`, they are those with the latest event times.
-    /// Otherwise this is [`read_recent_rows`].
-    pub(crate) async fn read_latest_rows(
-        &mut self,
+    /// Passes the selected rows to `visit`, one at a time and oldest first.
+    pub(crate) async fn visit(
+        &self,
         admin: &Admin,
-        time: &str,
-        limit: u32,
+        rows: Rows<'_>,
+        mut visit: impl FnMut(&OutboxRow),
     ) -> Result<(), Error> {
-        let oid = self.outbox.oid.to_string();
-        if !admin.exists("inspect the table", Operation::Operate, HAS_TIME_INDEX, &[&oid, time]).await? {
-            return read_recent_rows(admin, self, limit).await;
+        self.read(admin, rows, |cells| visit(&OutboxRow::of_cells(&self.outbox, cells))).await
+    }
+
+    /// Keeps the oldest of the selected rows, until they fill [`CONTENT_BYTES`].
+    pub(crate) async fn keep(&mut self, admin: &Admin, rows: Rows<'_>) -> Result<(), Error> {
+        let (mut kept, mut bytes) = (Vec::new(), 0);
+        let keep = |cells: &[Option<&[u8]>]| {
+            if bytes < CONTENT_BYTES {
+                bytes += cells.iter().flatten().map(|cell| cell.len()).sum::<usize>();
+                kept.push(cells.iter().map(|cell| cell.map(<[u8]>::to_vec)).collect());
+            }
+        };
+        self.read(admin, rows, keep).await?;
+        self.rows = kept;
+        Ok(())
+    }
+
+    /// The description of the table with only these columns.
+    pub(crate) fn narrowed(&self, names: &[&str]) -> Self {
+        let (mut outbox, mut columns) = (self.outbox.clone(), self.columns.clone());
+        outbox.columns.retain(|column| names.contains(&&*column.name));
+        columns.retain(|column| names.contains(&&*column.name));
+        Self { outbox, columns, rows: Vec::new() }
+    }
+
+    async fn read(
+        &self,
+        admin: &Admin,
+        rows: Rows<'_>,
+        mut visit: impl FnMut(&[Option<&[u8]>]),
+    ) -> Result<(), Error> {
+        let (what, outbox) = ("read recent rows", &self.outbox);
+        let Some(clauses) = self.clauses(admin, rows).await? else { return Ok(()) };
+        // The values are converted after the sort, so that the server need not hold them either.
+        let statement = format!(
+            "select {} from (
+               select *, row_number() over () as postrider_age from (select * from {} o {clauses}) o
+               order by postrider_age desc) o",
+            outbox.bytes(admin.encoding()),
+            outbox.from()
+        );
+        let read = async {
+            preflight::require_trusted_code(admin, &outbox.name, Access::Select).await?;
+            source::create_helper_functions(admin, what, &statement).await?;
+            let query = admin.client().for_each_row(&statement, &[], |row| visit(&row.get::<_, Vec<_>>(0)));
+            let result = admin.with_timeout(what, Operation::Operate, SCAN_TIMEOUT, query).await;
+            result.map_err(|error| with_select_grants(admin, error, std::slice::from_ref(outbox)))
+        };
+        match rows {
+            Rows::Unsent(_) => admin.rehearse("read the unsent rows", read).await,
+            _ => read.await,
         }
-        read_rows(admin, self, &format!("order by o.{} desc, o.ctid desc limit {limit}", quoted(time))).await
+    }
+
+    /// The SQL clauses that select the rows `o`, newest first. `None` means that there are no such rows.
+    async fn clauses(&self, admin: &Admin, rows: Rows<'_>) -> Result<Option<String>, Error> {
+        let (outbox, oid) = (&self.outbox, self.outbox.oid.to_string());
+        Ok(Some(match rows {
+            Rows::Latest(time, limit)
+                if admin
+                    .exists("inspect the table", Operation::Operate, HAS_TIME_INDEX, &[&oid, time])
+                    .await? =>
+            {
+                format!("order by o.{} desc, o.ctid desc limit {limit}", quoted(time))
+            }
+            Rows::Recent(limit) | Rows::Latest(_, limit) => {
+                format!("order by age(o.xmin), o.ctid desc limit {limit}")
+            }
+            Rows::Last => {
+                let pages = format!("pg_relation_size({oid}::oid) / current_setting('block_size')::bigint");
+                format!("where o.ctid >= (select format('(%s,0)', greatest({pages} - 2, 0))::tid) limit 50")
+            }
+            Rows::Unsent(target) => {
+                let Some(marking) = &target.marking else { return Ok(None) };
+                let roles = [Role::AggregateType, Role::EventType, Role::RoutingKey, Role::Exchange];
+                let columns =
+                    roles.iter().filter_map(|role| outbox.find_column(&target.mapping.get(*role).column));
+                let route = comma_list(columns.map(|column| format!("{}::text", column.reference())));
+                let is_unmarked = Mark::find(outbox, marking)?.is_unmarked;
+                format!(
+                    "where {is_unmarked} and o.ctid = any (array(
+                       select distinct on (array[{route}]::text[]) o.ctid from {} o where {is_unmarked} limit 200))",
+                    outbox.from()
+                )
+            }
+        }))
     }
 
     /// The OID of a column's base type, and its value in each row. `None` is NULL.
@@ -157,18 +199,5 @@ impl TableSample {
     /// Finds a column by its exact name.
     pub(crate) fn column(&self, name: &str) -> Option<&TableColumn> {
         self.columns.iter().find(|column| column.name == name)
-    }
-
-    /// The relation message and one insert per row, as a slot would send them.
-    pub(crate) fn frames(&self) -> impl Iterator<Item = Frame> {
-        let Outbox { oid, columns, .. } = &self.outbox;
-        let names: Vec<_> = self.outbox.names().map(str::as_bytes).collect();
-        let types: Vec<_> = columns.iter().map(|column| column.type_id).collect();
-        let relation = frames::relation(*oid, &names, &types);
-        let inserts = self
-            .rows
-            .iter()
-            .map(|row| frames::insert(*oid, &row.iter().map(Option::as_deref).collect::<Vec<_>>()));
-        std::iter::once(relation).chain(inserts)
     }
 }

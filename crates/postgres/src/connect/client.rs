@@ -73,9 +73,14 @@ impl SqlClient {
     }
 
     /// Passes each row to `visit` as it arrives, so that the result need not fit in memory.
-    pub async fn for_each_row(&self, sql: &str, mut visit: impl FnMut(Row)) -> Result<(), Error> {
+    pub async fn for_each_row(
+        &self,
+        sql: &str,
+        parameters: Parameters<'_>,
+        mut visit: impl FnMut(Row),
+    ) -> Result<(), Error> {
         let statement = async {
-            let mut rows = pin!(self.raw.query_typed_raw(sql, std::iter::empty::<Parameter<'_>>()).await?);
+            let mut rows = pin!(self.raw.query_typed_raw(sql, parameters.to_vec()).await?);
             while let Some(row) = rows.try_next().await? {
                 visit(row);
             }

@@ -134,7 +134,7 @@ impl<'a> Table<'a> {
         mut visit: impl FnMut(Row),
     ) -> Result<(), Error> {
         source::create_helper_functions(self.admin, self.what, query).await?;
-        let rows = self.admin.0.client.for_each_row(query, |row| {
+        let rows = self.admin.0.client.for_each_row(query, &[], |row| {
             if self.is_selected(&row) {
                 visit(row);
             }

@@ -5,6 +5,9 @@
 //! AMQP cannot peek, so reading a message is a delivery. A classic queue simply takes it back. A quorum queue
 //! counts the delivery and drops the message at a limit that AMQP does not reveal. Its messages are therefore
 //! *refreshed*: replaced by copies, whose count is zero. All of them are, to preserve their order.
+//!
+//! Messages that have been read stay in memory up to a limit in bytes. Beyond it, the refresh begins while the queue is still being
+//! read. If there is to be none, only their content is dropped.
 
 mod destination;
 mod error;
@@ -41,8 +44,9 @@ pub struct ParkingQueue {
     cursor: u64,
     /// How many more messages `next` may return.
     remaining: u16,
-    quorum: bool,
-    refresh_on_close: bool,
+    /// How many it has returned that were neither sent back nor discarded.
+    kept: usize,
+    has_parked_suffix: bool,
 }
 
 impl ParkingQueue {
@@ -52,24 +56,16 @@ impl ParkingQueue {
         let mut reader = Reader::open(broker, queue, settings.confirm_timeout).await?;
         let status = reader.settled_status().await?;
         let (waiting, other_consumers) = (status.message_count(), status.consumer_count());
-        let quorum = reader.is_quorum().await?;
-        if quorum {
+        reader.is_quorum = reader.probe_quorum().await?;
+        if reader.is_quorum {
             reader.check_write_permission().await?;
         }
         // A length of 0 is not trusted: a quorum queue also reports it when its leader is slow to answer.
         let count = if waiting == 0 { limit } else { limit.min(u16::try_from(waiting).unwrap_or(u16::MAX)) };
-        reader.fetch(count).await?;
+        let is_empty = reader.fetch(count.into()).await? == 0;
         // These messages may be on their last delivery. Refresh them now, in case this process is interrupted.
-        if quorum && reader.held().any(ParkedMessage::is_redelivered) {
+        if reader.is_quorum && reader.held().any(ParkedMessage::is_redelivered) {
             reader.refresh().await?;
-            let held = u16::try_from(reader.held().count()).unwrap_or(u16::MAX);
-            reader.fetch(count.saturating_sub(held)).await?;
-        }
-        // A copy has a new exchange and routing key, so a work queue that is read once by mistake is left alone.
-        let refresh_on_close = quorum
-            && (queue.ends_with(PARKED_SUFFIX) || reader.held().any(|message| message.reason().is_some()));
-        if refresh_on_close {
-            reader.cancel().await?;
         }
         Ok(Self {
             reader,
@@ -77,10 +73,19 @@ impl ParkingQueue {
             waiting,
             other_consumers,
             cursor: 0,
-            remaining: limit,
-            quorum,
-            refresh_on_close,
+            remaining: if is_empty { 0 } else { count },
+            kept: 0,
+            has_parked_suffix: queue.ends_with(PARKED_SUFFIX),
         })
+    }
+
+    /// A copy has a new exchange and routing key, so a work queue that is read once by mistake is left alone.
+    fn needs_refresh(&self) -> bool {
+        let reader = &self.reader;
+        reader.is_quorum
+            && (self.has_parked_suffix
+                || reader.is_refreshing()
+                || reader.held().any(|message| message.reason().is_some()))
     }
 
     /// How many messages waited in the queue when it was opened.
@@ -90,38 +95,41 @@ impl ParkingQueue {
 
     /// Whether it is a quorum queue.
     pub fn is_quorum(&self) -> bool {
-        self.quorum
+        self.reader.is_quorum
     }
 
     /// How many of the messages that `next` has returned were neither sent back nor discarded.
     pub fn kept(&self) -> usize {
-        self.reader.held().filter(|message| message.tag() <= self.cursor).count()
+        self.kept
     }
 
-    /// Reads up to `count` messages beyond the limit. Those that were read before and are still in the queue stay
+    /// Lets `next` return up to `count` messages beyond the limit. Those that were read before and are still in the queue stay
     /// hidden, so they are not returned again.
-    pub async fn read_more(&mut self, count: u16) -> Result<(), ParkingError> {
-        self.reader.cancel().await?;
-        // Earlier acknowledgements may have caused further deliveries already.
-        let unread = self.reader.held().filter(|message| message.tag() > self.cursor).count();
-        self.reader.fetch(count.saturating_sub(u16::try_from(unread).unwrap_or(u16::MAX))).await?;
-        self.reader.cancel().await?;
-        self.refresh_on_close |= self.quorum && self.reader.held().any(|message| message.reason().is_some());
+    pub fn read_more(&mut self, count: u16) {
         self.remaining = count;
-        Ok(())
     }
 
-    /// Returns the next message, or `None` at the end of the queue or at the limit.
-    #[expect(clippy::unused_async, reason = "the signature is part of the public API")]
+    /// Returns the next message, or `None` at the end of the queue or at the limit. It can be sent back or discarded until the
+    /// next call.
     pub async fn next(&mut self) -> Result<Option<ParkedMessage>, ParkingError> {
-        let Some(message) =
-            self.reader.held().find(|message| message.tag() > self.cursor).filter(|_| self.remaining > 0)
-        else {
+        if self.remaining == 0 {
             return Ok(None);
-        };
-        self.remaining -= 1;
-        self.cursor = message.tag();
-        Ok(Some(message.clone()))
+        }
+        if self.unseen().is_none() {
+            match (self.reader.is_full(), self.needs_refresh()) {
+                (true, true) => self.reader.copy_held().await?,
+                (true, false) => self.reader.forget_held(),
+                (false, _) => {}
+            }
+            self.reader.fetch(self.remaining.into()).await?;
+        }
+        let Some(message) = self.unseen().cloned() else { return Ok(None) };
+        (self.remaining, self.kept, self.cursor) = (self.remaining - 1, self.kept + 1, message.tag());
+        Ok(Some(message))
+    }
+
+    fn unseen(&self) -> Option<&ParkedMessage> {
+        self.reader.held().find(|message| message.tag() > self.cursor)
     }
 
     /// Resends a message with its original id and properties, and acknowledges the parked copy once the new
@@ -162,11 +170,12 @@ impl ParkingQueue {
             }
             Err(error) => return Err(broker.lost(&error).into()),
         }
-        self.reader.acknowledge(message.tag()).await
+        self.discard(message).await
     }
 
     /// Deletes a message permanently.
     pub async fn discard(&mut self, message: &ParkedMessage) -> Result<(), ParkingError> {
+        self.kept = self.kept.saturating_sub(1);
         self.reader.acknowledge(message.tag()).await
     }
 
@@ -176,10 +185,10 @@ impl ParkingQueue {
     ///
     /// The last acknowledgements may not have reached the broker, in which case those messages stay parked.
     pub async fn close(mut self) -> Result<(), ParkingError> {
-        if self.refresh_on_close {
+        if self.needs_refresh() {
             self.reader.refresh().await?;
         }
-        if self.quorum {
+        if self.reader.is_quorum {
             self.reader.wait_until_settled(self.other_consumers).await?;
         }
         self.reader.close().await

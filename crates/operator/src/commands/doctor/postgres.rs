@@ -179,7 +179,9 @@ async fn outdated_messages(admin: &Admin, config: &Config) -> anyhow::Result<Opt
     let slot = &config.postgres.slot;
     let positions = queries::sample_pending(admin, slot).await?;
     let mut outdated = 0;
-    for rebuilt in remap::rebuild(admin, config, &positions).await?.into_iter().flatten() {
+    let mut rebuilder = remap::Rebuilder::new(admin, config, &positions).await?;
+    while let Some(result) = rebuilder.next().await? {
+        let Ok(rebuilt) = result else { continue };
         outdated += u64::from(rebuilt.differs(admin, slot).await?);
     }
     let what = format!(

@@ -13,6 +13,7 @@ use super::finding::{Finding, Level};
 use super::list::Code;
 use crate::commands::{preview, route};
 use crate::queries;
+use crate::queries::table_sample::Rows;
 
 /// The most exchanges to try. Each needs a connection.
 const EXCHANGES_MAX: usize = 10;
@@ -30,13 +31,10 @@ pub(super) async fn destinations(admin: &Admin, target: &RelayTarget, config: &C
         pairs.push((exchange.to_owned(), key.to_owned()));
     }
     for name in target.tables() {
-        if let Ok(mut table) = queries::describe_table(admin, name).await
-            && queries::read_last_rows(admin, &mut table).await.is_ok()
-        {
-            pairs.extend(preview::destinations(config, name, &table));
-            if queries::read_unsent_rows(admin, &mut table, target).await.is_ok() {
-                pairs.extend(preview::destinations(config, name, &table));
-            }
+        let Ok(table) = queries::describe_table(admin, name).await else { continue };
+        for rows in [Rows::Last, Rows::Unsent(target)] {
+            let Ok(found) = preview::destinations(admin, config, &table, rows).await else { break };
+            pairs.extend(found);
         }
     }
     let mut destinations = Destinations::new();

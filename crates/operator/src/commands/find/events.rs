@@ -2,10 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use postrider_postgres::quarantine::view;
 use postrider_postgres::{Admin, RowState};
 use postrider_relay::quarantine::AggregateHash;
-use postrider_relay::{AggregateKey, Mapped, MappingSettings, Position, UnmappableRow, rfc3339_us};
+use postrider_relay::{AggregateKey, EventRow, Mapped, MappingSettings, Position, UnmappableRow, rfc3339_us};
 use postrider_service::config::{Config, build};
 
 use super::queues::Route;
@@ -20,7 +19,6 @@ use crate::queries::stored_events::StoredEvent;
 pub(in crate::commands) struct RowReader {
     mapper: RowMapper,
     unfiltered: RowMapper,
-    with_payload: bool,
 }
 
 /// What the current configuration makes of an outbox row.
@@ -31,22 +29,34 @@ pub(in crate::commands) struct MappedRow {
 }
 
 impl RowReader {
-    pub(in crate::commands) fn new(config: &Config, with_payload: bool) -> Self {
+    pub(in crate::commands) fn new(config: &Config) -> Self {
         let settings = build::mapping(config);
         let unfiltered = RowMapper::new(MappingSettings { only: Vec::new(), ..settings.clone() });
-        Self { mapper: RowMapper::new(settings), unfiltered, with_payload }
+        Self { mapper: RowMapper::new(settings), unfiltered }
     }
 
     pub(in crate::commands) fn read(&mut self, row: &OutboxRow, now_us: i64) -> anyhow::Result<MappedRow> {
-        let committed_us = row.time_us.unwrap_or(now_us).min(now_us);
-        let mut event = self.mapper.map(row, Position::default(), committed_us)?;
-        let is_filtered = event.is_none();
-        if is_filtered {
-            event = self.unfiltered.map(row, Position::default(), committed_us)?;
-        }
+        let (event, is_filtered) = self.map(row, now_us)?;
         let (result, due_us) = event.map_or((None, None), |event| (Some(event.result), event.due_us));
-        let (event, aggregate) = from_row(row, result, due_us, now_us, self.with_payload);
+        let (event, aggregate) = from_row(row, result, due_us, now_us);
         Ok(MappedRow { event: Event { is_filtered, ..event }, aggregate, due_us })
+    }
+
+    /// The body of the row's first message.
+    pub(super) fn body(&mut self, row: &OutboxRow, now_us: i64) -> anyhow::Result<Option<Vec<u8>>> {
+        Ok(self.map(row, now_us)?.0.and_then(|event| match event.result {
+            Ok(mapped) => Some(mapped.message.body().to_vec()),
+            Err(refused) => refused.message.body.map(Vec::from),
+        }))
+    }
+
+    /// Returns the row's event, and whether `outbox.only` leaves it out.
+    fn map(&mut self, row: &OutboxRow, now_us: i64) -> anyhow::Result<(Option<EventRow>, bool)> {
+        let committed_us = row.time_us.unwrap_or(now_us).min(now_us);
+        Ok(match self.mapper.map(row, Position::default(), committed_us)? {
+            None => (self.unfiltered.map(row, Position::default(), committed_us)?, true),
+            event => (event, false),
+        })
     }
 }
 
@@ -57,7 +67,6 @@ pub(in crate::commands) async fn collect(
     config: &Config,
     found: &FoundEvents,
     mapped: Vec<MappedRow>,
-    with_payload: bool,
 ) -> anyhow::Result<Vec<Event>> {
     let slot = &config.postgres.slot;
     let mut stored = BTreeMap::<Option<&str>, Vec<&StoredEvent>>::new();
@@ -100,10 +109,6 @@ pub(in crate::commands) async fn collect(
     for row in rest {
         let mut event = Event::default();
         apply_stored(&mut event, row, found.now_us);
-        if with_payload {
-            let message = view::parked_message(admin, slot, row.event.position, true).await?;
-            event.payload = Some(message.and_then(|message| message.body).into());
-        }
         let at = events.iter().rposition(|other: &Event| other.time <= event.time).map_or(0, |at| at + 1);
         events.insert(at, event);
     }
@@ -128,30 +133,29 @@ fn from_row(
     result: Option<Result<Mapped, UnmappableRow>>,
     due_us: Option<i64>,
     now_us: i64,
-    with_payload: bool,
 ) -> (Event, Option<AggregateKey>) {
-    let mut event = Event { id: row.id.clone(), in_outbox: true, ..Event::default() };
+    let mut event =
+        Event { id: row.id.clone(), in_outbox: true, place: row.place.clone(), ..Event::default() };
     event.time = if_passed(due_us, now_us).or_else(|| row.time_us.and_then(rfc3339_us));
     event.due_at = due_us.map(due_at);
-    let (aggregate, body) = match result {
+    let aggregate = match result {
         Some(Ok(mapped)) => {
             let message = &mapped.message;
             event.message_id = Some(message.message_id().to_owned());
             event.event_type = Some(message.event_type().to_owned());
             let messages = std::iter::once(message).chain(mapped.further.iter().rev().flatten());
             event.routes = messages.map(Route::of).collect();
-            (Some(mapped.aggregate), with_payload.then(|| message.body().to_vec()))
+            Some(mapped.aggregate)
         }
         Some(Err(refused)) => {
             event.message_id = refused.message.message_id.map(String::from);
             event.event_type = refused.message.event_type.map(String::from);
             (event.reason, event.detail) = (Some(refused.reason.as_str().to_owned()), refused.detail);
-            (refused.aggregate, refused.message.body.map(Vec::from))
+            refused.aggregate
         }
-        None => (None, None),
+        None => None,
     };
     event.message_id.take_if(|_| row.id.is_none());
-    event.payload = with_payload.then(|| body.into());
     (event.aggregate_type, event.aggregate_id) = aggregate
         .as_ref()
         .map(AggregateKey::parts)

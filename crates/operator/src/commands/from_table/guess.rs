@@ -353,8 +353,9 @@ fn fits(table: &TableSample, column: &TableColumn, role: Role) -> bool {
         (Role::OccurredAt, class) => class == TypeClass::Time || class.is_number(),
         (Role::EventVersion | Role::AggregateSeq, class) => class == TypeClass::Integer,
         (Role::Headers, TypeClass::Json | TypeClass::Text | TypeClass::Bytes) => {
-            let is_object =
-                |value: &[u8]| serde_json::from_slice::<Option<serde_json::Map<_, _>>>(value).is_ok();
+            let is_object = |value: &[u8]| {
+                serde_json::from_slice::<Option<std::collections::HashMap<String, IgnoredAny>>>(value).is_ok()
+            };
             values(table, column).all(|value| is_object(&value))
         }
         (_, class) => expected(role).is_none_or(|(classes, _)| classes.contains(&class)),

@@ -109,32 +109,31 @@ impl Details {
             payload: payload.then(|| Payload::from(Some(message.body().to_vec()))),
         }
     }
-}
 
-/// Formats one property per line, followed by the payload. Messages after the first start with a blank line.
-pub(super) fn text(message: &ParkedMessage, payload: bool, first: bool) -> String {
-    let Details { summary, correlation_id, content_type, content_encoding, reply_to, headers, payload } =
-        Details::of(message, payload);
-    let exchange = or_dash(summary.exchange.as_ref().map(|name| format!("{name:?}")));
-    let mut lines = vec![
-        ("id", escape_or_dash(summary.message_id.as_deref())),
-        ("type", escape_or_dash(summary.event_type.as_deref())),
-        ("reason", escape_or_dash(summary.reason.as_deref())),
-        ("error", escape_or_dash(summary.error.as_deref())),
-        ("attempts", or_dash(summary.attempts)),
-        ("first failure", escape_or_dash(summary.first_failure_at.as_deref())),
-        ("consumer", escape_or_dash(summary.consumer.as_deref())),
-        ("queue", escape_or_dash(summary.queue.as_deref())),
-        ("exchange", exchange),
-        ("routing key", escape_or_dash(summary.routing_key.as_deref())),
-        ("deliveries", or_dash(summary.deliveries)),
-        ("correlation", escape_or_dash(correlation_id.as_deref())),
-        ("content type", escape_or_dash(content_type.as_deref())),
-    ];
-    lines.extend(content_encoding.map(|encoding| ("encoding", escape(&encoding))));
-    lines.extend(reply_to.map(|address| ("reply to", escape(&address))));
-    lines.push(("headers", escape(&Value::from(headers).to_string())));
-    lines.push(("payload", table::bytes(summary.bytes as u64)));
-    let gap = if first { "" } else { "\n" };
-    gap.to_owned() + &properties(&lines) + &payload.map_or_else(String::new, |payload| payload.lines())
+    /// Formats one property per line, followed by the payload.
+    pub(super) fn text(&self) -> String {
+        let Self { summary, correlation_id, content_type, content_encoding, reply_to, headers, payload } =
+            self;
+        let exchange = or_dash(summary.exchange.as_ref().map(|name| format!("{name:?}")));
+        let mut lines = vec![
+            ("id", escape_or_dash(summary.message_id.as_deref())),
+            ("type", escape_or_dash(summary.event_type.as_deref())),
+            ("reason", escape_or_dash(summary.reason.as_deref())),
+            ("error", escape_or_dash(summary.error.as_deref())),
+            ("attempts", or_dash(summary.attempts)),
+            ("first failure", escape_or_dash(summary.first_failure_at.as_deref())),
+            ("consumer", escape_or_dash(summary.consumer.as_deref())),
+            ("queue", escape_or_dash(summary.queue.as_deref())),
+            ("exchange", exchange),
+            ("routing key", escape_or_dash(summary.routing_key.as_deref())),
+            ("deliveries", or_dash(summary.deliveries)),
+            ("correlation", escape_or_dash(correlation_id.as_deref())),
+            ("content type", escape_or_dash(content_type.as_deref())),
+        ];
+        lines.extend(content_encoding.as_ref().map(|encoding| ("encoding", escape(encoding))));
+        lines.extend(reply_to.as_ref().map(|address| ("reply to", escape(address))));
+        lines.push(("headers", escape(&Value::from(headers.clone()).to_string())));
+        lines.push(("payload", table::bytes(summary.bytes as u64)));
+        properties(&lines) + &payload.as_ref().map_or_else(String::new, Payload::lines)
+    }
 }

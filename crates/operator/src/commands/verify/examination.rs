@@ -34,7 +34,7 @@ pub(super) struct Examiner<'a> {
 
 impl<'a> Examiner<'a> {
     pub(super) fn new(admin: &'a Admin, config: &'a Config, scan: &'a Scan<'a>) -> Self {
-        Self { admin, config, scan, reader: RowReader::new(config, false), asks_relay: Cell::new(true) }
+        Self { admin, config, scan, reader: RowReader::new(config), asks_relay: Cell::new(true) }
     }
 
     /// Returns a case for each of these events of `page` whose row still exists.
@@ -55,7 +55,7 @@ impl<'a> Examiner<'a> {
             .examine(page, by_key.keys(), |row, now_us| mapped.push(self.reader.read(row, now_us)), ask_relay)
             .await?;
         let mapped = mapped.into_iter().collect::<anyhow::Result<Vec<_>>>()?;
-        let events = events::collect(self.admin, self.config, &found, mapped, false).await?;
+        let events = events::collect(self.admin, self.config, &found, mapped).await?;
 
         // Both calls keep the order of the rows. The other events are those that only the quarantine table has.
         let events = events.into_iter().filter(|event| event.in_outbox);

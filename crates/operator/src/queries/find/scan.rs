@@ -237,7 +237,7 @@ impl<'a> Scan<'a> {
             ids.collect::<Vec<_>>().join(" union all ")
         );
         source::create_helper_functions(self.admin, WHAT, &statement).await?;
-        let query = self.admin.client().for_each_row(&statement, |row| {
+        let query = self.admin.client().for_each_row(&statement, &[], |row| {
             if let Some(id) = row.get("id") {
                 visit(row.get::<_, u32>("table_number") as usize, id);
             }

@@ -13,7 +13,10 @@ bound as materialized (
             select completed_at from postrider.inbox where consumer = name and status = 'completed'
             order by completed_at limit 2 * $3::bigint / (select greatest(count(name), 1) from consumers) + 1) sample
         order by 1 offset greatest($3 - 1, 0) limit 1), 'infinity') as latest)
-select i.consumer, i.source, i.message_id, i.attempts, i.lease_owner, i.outcome, i.last_error,
+select i.consumer, i.source, i.message_id, i.attempts, i.lease_owner,
+    -- The application can store texts of any length.
+    case when length(i.outcome) > 1024 then left(i.outcome, 1024) || '...' else i.outcome end as outcome,
+    case when length(i.last_error) > 1024 then left(i.last_error, 1024) || '...' else i.last_error end as last_error,
     case when i.status = 'processing' and i.lease_until <= clock_timestamp() then 'reconcile' else i.status end as status,
     to_char(i.received_at at time zone 'UTC', 'YYYY-MM-DD"T"HH24:MI:SS.US"Z"') as received_at,
     to_char(i.completed_at at time zone 'UTC', 'YYYY-MM-DD"T"HH24:MI:SS.US"Z"') as completed_at

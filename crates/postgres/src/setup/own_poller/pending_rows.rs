@@ -148,5 +148,5 @@ async fn for_each(
     query: &str,
     visit: impl FnMut(Row),
 ) -> Result<(), Error> {
-    admin.with_timeout(WHAT, operation, QUERY_TIMEOUT, admin.0.client.for_each_row(query, visit)).await
+    admin.with_timeout(WHAT, operation, QUERY_TIMEOUT, admin.0.client.for_each_row(query, &[], visit)).await
 }

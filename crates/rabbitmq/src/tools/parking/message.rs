@@ -4,6 +4,8 @@
 //! would route extra copies, are removed. A message that is sent straight to a queue gets two headers with its original
 //! exchange and routing key.
 
+use std::sync::Arc;
+
 use lapin::BasicProperties;
 use lapin::message::Delivery;
 use lapin::types::{AMQPValue, FieldArray, FieldTable, ShortString};
@@ -37,7 +39,7 @@ pub struct ParkedMessage {
     tag: u64,
     redelivered: bool,
     properties: BasicProperties,
-    body: Vec<u8>,
+    body: Arc<Vec<u8>>,
 }
 
 impl ParkedMessage {
@@ -46,12 +48,18 @@ impl ParkedMessage {
             tag: delivery.delivery_tag,
             redelivered: delivery.redelivered,
             properties: delivery.properties,
-            body: delivery.data,
+            body: delivery.data.into(),
         }
     }
 
     pub(super) fn tag(&self) -> u64 {
         self.tag
+    }
+
+    /// The bytes that it can take. The properties arrive in one frame.
+    pub(super) fn size(&self) -> usize {
+        const DEFAULT_FRAME_MAX: usize = 128 << 10;
+        self.body.len() + DEFAULT_FRAME_MAX
     }
 
     pub(super) fn is_redelivered(&self) -> bool {
@@ -348,7 +356,7 @@ mod tests {
             tag: 1,
             redelivered: false,
             properties: full().with_headers(headers),
-            body: Vec::new(),
+            body: Arc::default(),
         }
     }
 

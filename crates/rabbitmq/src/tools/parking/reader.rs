@@ -2,6 +2,9 @@
 //!
 //! Messages are read with one consumer rather than with `basic.get`. A quorum queue treats each `basic.get` as a
 //! separate consumer and requeues different consumers' messages in any order.
+//!
+//! AMQP limits deliveries only by their number, so the consumer asks for a few at a time and is then cancelled. It returns under
+//! the same tag, which a quorum queue takes for the same consumer.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -27,8 +30,11 @@ use crate::tools::queue_status::{LEADER_TIMEOUT, queue_status};
 const IDLE_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long to wait for another consumer of the queue to leave. It may be a permanent one.
 const REQUEUE_TIMEOUT: Duration = Duration::from_secs(1);
-/// How many messages are in memory at a time while the rest of the queue is refreshed.
-const REFRESH_BATCH: u16 = 200;
+/// How many messages are requested at a time. Their sizes are unknown until they arrive.
+const STEP: u16 = 4;
+/// No further messages are requested once the held ones take this much memory.
+const HELD_BYTES: usize = 16 << 20;
+const CONSUMER_TAG: &str = "postrider parked";
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -36,9 +42,15 @@ pub(super) struct Reader {
     pub(super) broker: LapinConnection,
     channel: Channel,
     queue: ShortString,
-    consumer: Option<lapin::Consumer>,
+    pub(super) is_quorum: bool,
     /// Unacknowledged messages by delivery tag, which is their order in the queue.
     held: BTreeMap<u64, ParkedMessage>,
+    /// Their size, without those whose copies the queue has refused.
+    held_bytes: usize,
+    /// The number of further unacknowledged messages, whose content was dropped.
+    forgotten: usize,
+    /// During a refresh, the number of messages in the queue that precede the first copy.
+    unread_originals: Option<usize>,
     /// The timeout of each request.
     pub(super) timeout: Duration,
 }
@@ -54,11 +66,31 @@ impl Reader {
             why: "its name has over 255 bytes".to_owned(),
         })?;
         let channel = broker.confirm_channel_within(limit).await?;
-        Ok(Self { broker, channel, queue, consumer: None, held: BTreeMap::new(), timeout: limit })
+        Ok(Self {
+            broker,
+            channel,
+            queue,
+            is_quorum: false,
+            held: BTreeMap::new(),
+            held_bytes: 0,
+            forgotten: 0,
+            unread_originals: None,
+            timeout: limit,
+        })
     }
 
     pub(super) fn held(&self) -> impl Iterator<Item = &ParkedMessage> {
         self.held.values()
+    }
+
+    /// Whether the held messages must be copied or forgotten before more are read.
+    pub(super) fn is_full(&self) -> bool {
+        self.held_bytes >= HELD_BYTES
+    }
+
+    /// Whether some messages have been moved to the tail, so that only [`refresh`](Self::refresh) restores the order.
+    pub(super) fn is_refreshing(&self) -> bool {
+        self.unread_originals.is_some()
     }
 
     /// Returns the queue's length and its number of consumers. Waits briefly for other consumers, because the messages of a
@@ -76,7 +108,7 @@ impl Reader {
 
     /// Finds the queue's type without reading a message. AMQP has no request for that, but RabbitMQ names the type
     /// when it rejects a consumer argument that only streams support.
-    pub(super) async fn is_quorum(&self) -> Result<bool, ParkingError> {
+    pub(super) async fn probe_quorum(&self) -> Result<bool, ParkingError> {
         let mut arguments = FieldTable::default();
         arguments.insert("x-stream-offset".into(), AMQPValue::LongString("next".into()));
         self.request(async {
@@ -108,23 +140,38 @@ impl Reader {
         }
     }
 
-    /// Reads up to `count` messages.
-    pub(super) async fn fetch(&mut self, count: u16) -> Result<(), ParkingError> {
+    /// Reads a few messages, but at most `wanted`, and returns their number. It is 0 if the queue is empty, or has only copies.
+    pub(super) async fn fetch(&mut self, wanted: usize) -> Result<usize, ParkingError> {
+        let wanted = wanted.min(self.unread_originals.unwrap_or(usize::MAX));
+        let (count, before) =
+            (u16::try_from(wanted).map_or(STEP, |wanted| wanted.min(STEP)), self.held.len());
         // A prefetch count of 0 would mean no limit.
         if count == 0 {
-            return Ok(());
+            return Ok(0);
         }
-        self.request(self.channel.basic_qos(count, BasicQosOptions::default())).await?;
-        let (tag, options) = (ShortString::default(), BasicConsumeOptions::default());
-        let mut consumer = self
-            .request(self.channel.basic_consume(self.queue.clone(), tag, options, FieldTable::default()))
-            .await?;
+        // A quorum queue counts the messages that the consumer already has.
+        let unsettled = if self.is_quorum { before + self.forgotten } else { 0 };
+        let prefetch = count.saturating_add(u16::try_from(unsettled).unwrap_or(u16::MAX));
+        self.request(self.channel.basic_qos(prefetch, BasicQosOptions::default())).await?;
+        let (queue, options) = (self.queue.clone(), BasicConsumeOptions::default());
+        let consume = self.channel.basic_consume(queue, CONSUMER_TAG.into(), options, FieldTable::default());
+        let mut consumer = self.request(consume).await?;
         for _ in 0..count {
             let Some(delivery) = self.receive(&mut consumer).await? else { break };
-            self.held.insert(delivery.delivery_tag, ParkedMessage::of(delivery));
+            self.hold(delivery);
         }
-        self.consumer = Some(consumer);
-        Ok(())
+        self.request(self.channel.basic_cancel(consumer.tag(), BasicCancelOptions::default())).await?;
+        while let Some(Some(Ok(delivery))) = consumer.next().now_or_never() {
+            self.hold(delivery);
+        }
+        Ok(self.held.len() - before)
+    }
+
+    fn hold(&mut self, delivery: Delivery) {
+        let message = ParkedMessage::of(delivery);
+        self.held_bytes += message.size();
+        self.held.insert(message.tag(), message);
+        self.unread_originals = self.unread_originals.map(|unread| unread.saturating_sub(1));
     }
 
     /// Returns the next delivery, or `None` if the queue is empty.
@@ -155,20 +202,25 @@ impl Reader {
         Ok(Some(delivery.map_err(|error| self.broker.lost(&error))?))
     }
 
-    /// Stops consuming, so that acknowledgements cause no further deliveries.
-    pub(super) async fn cancel(&mut self) -> Result<(), ParkingError> {
-        let Some(mut consumer) = self.consumer.take() else { return Ok(()) };
-        self.request(self.channel.basic_cancel(consumer.tag(), BasicCancelOptions::default())).await?;
-        while let Some(Some(Ok(delivery))) = consumer.next().now_or_never() {
-            self.held.insert(delivery.delivery_tag, ParkedMessage::of(delivery));
-        }
+    pub(super) async fn acknowledge(&mut self, tag: u64) -> Result<(), ParkingError> {
+        self.request(self.channel.basic_ack(tag, BasicAckOptions::default())).await?;
+        let size = self.held.remove(&tag).map_or(0, |message| message.size());
+        self.held_bytes = self.held_bytes.saturating_sub(size);
         Ok(())
     }
 
-    pub(super) async fn acknowledge(&mut self, tag: u64) -> Result<(), ParkingError> {
-        self.request(self.channel.basic_ack(tag, BasicAckOptions::default())).await?;
-        self.held.remove(&tag);
-        Ok(())
+    /// Drops the content of the held messages. They return to the queue when the channel is closed.
+    pub(super) fn forget_held(&mut self) {
+        self.forgotten += std::mem::take(&mut self.held).len();
+        self.held_bytes = 0;
+    }
+
+    /// Begins a refresh with the held messages. Those whose copies the queue refuses stay held.
+    pub(super) async fn copy_held(&mut self) -> Result<(), ParkingError> {
+        if !self.is_refreshing() {
+            self.unread_originals = Some(self.status().await?.message_count() as usize);
+        }
+        self.copy(self.held.len()).await.map(drop)
     }
 
     /// Moves the held messages, and then all others, to the tail of the queue. This resets their delivery counts
@@ -177,30 +229,38 @@ impl Reader {
     /// Unacknowledged messages do not count towards a length limit. If the queue refuses copies, holding more
     /// messages therefore makes room. In the end those are the first copies, which stay held.
     pub(super) async fn refresh(&mut self) -> Result<(), ParkingError> {
-        self.cancel().await?;
-        if self.held.is_empty() {
-            return Ok(());
-        }
-        let mut originals = self.held.len() + self.status().await?.message_count() as usize;
-        while !self.held.is_empty() {
-            let copied = self.republish(originals).await.map_err(|error| match error {
-                ParkingError::Queue { why, .. } => self.copy_error(&why),
-                other => other,
-            })?;
+        let unread = match self.unread_originals.take() {
+            Some(unread) => unread,
+            None if self.held.is_empty() => return Ok(()),
+            None => self.status().await?.message_count() as usize,
+        };
+        let mut originals = self.held.len() + unread;
+        loop {
+            let copied = self.copy(originals).await?;
             originals -= copied;
             if originals == 0 {
-                break;
+                return Ok(());
             }
             let (held, ready) = (self.held.len(), self.status().await?.message_count() as usize);
             let unread = originals.saturating_sub(held);
-            let count = ready.min(if unread > 0 { unread } else { originals });
-            self.fetch(u16::try_from(count).unwrap_or(u16::MAX).min(REFRESH_BATCH)).await?;
-            self.cancel().await?;
+            let end = held + ready.min(if unread > 0 { unread } else { originals });
+            while !self.is_full() && self.fetch(end.saturating_sub(self.held.len())).await? > 0 {}
+            if self.held.is_empty() {
+                return Ok(());
+            }
             if copied == 0 && self.held.len() == held {
                 return Err(self.copy_error("the queue refuses messages although it is empty"));
             }
         }
-        Ok(())
+    }
+
+    async fn copy(&mut self, count: usize) -> Result<usize, ParkingError> {
+        let copied = self.republish(count).await.map_err(|error| match error {
+            ParkingError::Queue { why, .. } => self.copy_error(&why),
+            other => other,
+        })?;
+        self.held_bytes = 0;
+        Ok(copied)
     }
 
     /// Publishes copies of the first `count` held messages. Acknowledges those whose copy is confirmed, and returns
@@ -240,13 +300,9 @@ impl Reader {
     /// A channel that has many commands in flight to a quorum queue holds further acknowledgements back, and loses them if
     /// it is closed. The queue counts a cancelled consumer until all of its messages are settled, so this waits until only
     /// the `others` remain.
-    pub(super) async fn wait_until_settled(&mut self, others: u32) -> Result<(), ParkingError> {
-        if !self.held.is_empty() {
-            return Ok(());
-        }
-        self.cancel().await?;
+    pub(super) async fn wait_until_settled(&self, others: u32) -> Result<(), ParkingError> {
         let deadline = Instant::now() + CLOSE_TIMEOUT;
-        while self.held.is_empty() && Instant::now() < deadline {
+        while self.held.is_empty() && self.forgotten == 0 && Instant::now() < deadline {
             let asked = Instant::now();
             if self.declare_passively().await?.consumer_count() <= others && asked.elapsed() < LEADER_TIMEOUT
             {
