@@ -127,6 +127,10 @@ grant update (revived) on postrider.quarantine to postrider_operator;
 -- A request that brings events along (`postrider replay`) is deleted as soon as it stands in the log.
 grant insert, delete on postrider.command to postrider_operator;
 
+-- Operators set consumers up. Whoever prunes records which of them hold it back.
+grant select, insert, update, delete on postrider.consumer to postrider_operator;
+grant select, insert, update on postrider.consumer to postrider_relay;
+
 grant execute on function postrider.decide to postrider_operator;
 -- `postrider erase` also needs DELETE on the outbox.
 grant execute on function postrider.erase to postrider_operator;

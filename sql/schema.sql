@@ -547,8 +547,30 @@ if not exists (select from pg_class where relnamespace = to_regnamespace('postri
     comment on table postrider.pruned is 'Internal: how far each outbox table has been pruned, for replay and verify.';
 end if;
 
+-- The configuration describes the consumers. With this record, a command notices that its configuration lacks one.
+create table if not exists postrider.consumer (
+    slot       text not null,
+    name       text not null,
+    queue      text not null,
+    exchange   text,                              -- null for the relay's exchange
+    bindings   text[] not null,
+    partitions integer,
+    has_inbox  boolean not null,
+    started    boolean not null default false,    -- its queue has been bound
+    since      timestamptz,                       -- it must have the events from this time on; null for all
+    holds_back text,                              -- why it held back the last attempt to prune
+    primary key (slot, name)
+);
+
+if not exists (select from pg_class where relnamespace = to_regnamespace('postrider') and relname = 'consumer'
+    and (obj_description(oid, 'pg_class') is not null or not pg_has_role(relowner, 'usage'))) then
+    step := 'comment on the table postrider.consumer';
+    comment on table postrider.consumer is 'Internal: the consumers that the configuration of each relay describes.';
+end if;
+
 -- Any role may prune or verify. Access still requires USAGE on the schema.
 grant select on postrider.clock to public;
+grant select on postrider.consumer to public;
 grant select on postrider.pruned to public;
 
 -- The function keeps 32 rows for each doubling of the age, so the table stays below a thousand rows. A caller cannot choose

@@ -2,6 +2,7 @@
 
 #![expect(missing_docs, reason = "a doc comment on a group of options would replace the help of its command")]
 
+mod consumers;
 mod events;
 mod examples;
 mod inbox;
@@ -23,12 +24,13 @@ use clap_complete::Shell;
 use postrider_postgres::{AdvanceTo, SlotOptions};
 use postrider_service::output::color::Color;
 
+pub use consumers::{ApplyArgs, Consumers};
 pub(crate) use events::{Erase, EventFilter, Find, Verify};
 pub use inbox::{Inbox, MessageSelection};
 pub use parked::{Parked, Selection};
 pub use prune::Prune;
 pub use quarantine::{ListArgs, Quarantine, RequestArgs, Scheduled};
-pub use queue::{DeclareArgs, Queue};
+pub use queue::Queue;
 pub use recover::Recover;
 pub use replay::Replay;
 pub use tail::{Status, Tail};
@@ -102,6 +104,9 @@ pub enum Command {
     /// Inspect, retry or discard messages in a consumer's parking queue
     #[command(subcommand)]
     Parked(Parked),
+    /// Set up the consumers that the configuration describes
+    #[command(subcommand)]
+    Consumers(Consumers),
     /// Create queues for a consumer
     #[command(subcommand)]
     Queue(Queue),

@@ -3,6 +3,7 @@
 mod backfill;
 mod column_types;
 mod completions;
+mod consumers;
 mod doctor;
 mod erase;
 mod existing_rows;
@@ -42,6 +43,7 @@ use postrider_service::config::{Config, ConfigError, build};
 use postrider_service::output::{notice, print_stderr};
 
 pub use completions::{completions, man};
+pub use consumers::consumers;
 pub use doctor::doctor;
 pub use doctor::findings_reference;
 pub use erase::erase;

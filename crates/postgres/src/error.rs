@@ -311,6 +311,8 @@ pub enum Reason {
     Pooler,
     /// The server cannot send an outbox row, because it has no UTF-8 form (22P05) or is too large (54000).
     Unsendable,
+    /// A described consumer is missing from the configuration, or its inbox cannot be reached.
+    Consumers,
 }
 
 #[cfg(test)]

@@ -17,6 +17,7 @@
 //! | `source` | reading events from the WAL ([`SlotStream`]), by polling ([`PollStream`]) or in a backfill |
 //! | `quarantine` | the relay's reads and writes of undeliverable events |
 //! | `setup` | `init`, slot management and switching the source |
+//! | `consumers` | the record of the described consumers |
 //! | `prune` | deleting old outbox and inbox rows |
 //! | `marking` | marking or deleting published rows, and the record of the rows that were left out |
 //! | `findings` | the checks that a relay shares with `doctor` |
@@ -36,6 +37,7 @@
 //! prepares each file on all of them.
 
 pub mod connect;
+pub mod consumers;
 mod error;
 pub mod findings;
 pub mod marking;

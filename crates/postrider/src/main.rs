@@ -134,6 +134,7 @@ async fn dispatch(command: Command, loaded: Loaded, recent: Recent) -> anyhow::R
         Command::Scheduled(scheduled) => commands::scheduled(&loaded.config, &scheduled).await,
         Command::Inbox(inbox) => commands::inbox(&loaded.config, &inbox).await,
         Command::Parked(parked) => commands::parked(&loaded.config, &parked).await,
+        Command::Consumers(consumers) => Box::pin(commands::consumers(&loaded.config, &consumers)).await,
         Command::Queue(queue) => commands::queue(&loaded.config, &queue).await,
         Command::Prune(prune) => commands::prune(&loaded.config, &prune).await,
         Command::Find(find) => Box::pin(commands::find(&loaded.config, &find)).await,

@@ -158,6 +158,13 @@ impl Endpoint {
         self
     }
 
+    /// The same broker for another user, who logs in with a password.
+    #[must_use]
+    pub fn for_user(self, user: &str, password: &str) -> Self {
+        let password = Some(Password::Known(password.to_owned()));
+        Self { user: user.to_owned(), password, mechanism: SASLMechanism::Plain, ..self }
+    }
+
     /// Returns `host:port` for messages.
     pub(crate) fn peer(&self) -> String {
         if self.host.contains(':') {

@@ -55,6 +55,7 @@ pub use tools::inspect::{
 pub use tools::parking::{ParkedMessage, ParkingError, ParkingQueue, SendBackTo};
 pub use tools::topology::exchange_type::{current_type, exchange_type};
 pub use tools::topology::length::{QueueLength, queue_length};
+pub use tools::topology::unbind::unbind_topology;
 pub use tools::topology::{
     Declaration, Partitions, Topology, TopologyError, TopologyObject, declare_topology,
 };

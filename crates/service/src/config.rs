@@ -8,6 +8,7 @@
 pub mod age;
 pub mod build;
 mod check;
+mod consumer;
 mod document;
 pub mod json;
 mod key;
@@ -35,6 +36,7 @@ use serde::{Deserialize, Deserializer};
 
 use crate::config::age::age;
 
+pub use consumer::{Consumer, InboxLocation};
 pub use load::{Loaded, Sources};
 pub use outbox::{Outbox, TableRoute};
 pub use preset::{OUTBOX as OUTBOX_PRESETS, documents as preset_documents};
@@ -61,6 +63,9 @@ pub struct Config {
     /// The `[[route]]` sections.
     #[serde(skip)]
     pub routes: Vec<ExtraRoute>,
+    /// The `[[consumer]]` sections.
+    #[serde(skip)]
+    pub consumers: Vec<Consumer>,
 }
 
 /// A `[[route]]` section, which publishes an additional message for matching events.

@@ -8,6 +8,7 @@
 
 #[expect(missing_docs, reason = "`config::keys` describes each setting")]
 pub mod config;
+pub mod consumers;
 pub mod events;
 pub mod health;
 pub mod http;

@@ -101,6 +101,11 @@ impl Parameters {
         self.0.get(name).map(String::as_str).filter(|value| !value.is_empty())
     }
 
+    /// Replaces the password. An empty one counts as unset.
+    pub(super) fn set_password(&mut self, password: String) {
+        self.0.insert("password", password);
+    }
+
     /// Sets a parameter that has no value yet. `source` names its origin if that is not the connection string.
     pub(super) fn set_default(
         &mut self,

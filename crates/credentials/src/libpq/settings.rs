@@ -20,6 +20,7 @@ pub struct Settings {
     /// Encryption and certificates.
     pub tls: TlsSettings,
     password_file: Option<PathBuf>,
+    has_own_password: bool,
     parameters: Parameters,
 }
 
@@ -48,6 +49,7 @@ impl Settings {
         if let Some(service) = parameters.get("service").map(str::to_owned).or_else(|| env("PGSERVICE")) {
             files::apply_service(&mut parameters, &service, home.as_deref(), env)?;
         }
+        let has_own_password = parameters.get("password").is_some();
         for (name, variable) in parameter_names() {
             if let Some(value) = variable.and_then(env) {
                 parameters.set_default(name, &value, variable)?;
@@ -65,8 +67,17 @@ impl Settings {
                 .get("passfile")
                 .map(PathBuf::from)
                 .or_else(|| Some(home?.join(".pgpass"))),
+            has_own_password,
             parameters,
         })
+    }
+
+    /// The same server for another role, whose password comes from `PGPASSWORD` or the password file.
+    #[must_use]
+    pub fn for_user(&self, user: &str) -> Self {
+        let mut settings = Self { user: user.to_owned(), has_own_password: false, ..self.clone() };
+        settings.parameters.set_password(std::env::var("PGPASSWORD").unwrap_or_default());
+        settings
     }
 
     /// The value of a libpq parameter, if it is set.
@@ -82,6 +93,11 @@ impl Settings {
     /// `application_name`, or else `fallback_application_name`.
     pub fn application_name(&self) -> Option<&str> {
         self.get("application_name").or(self.get("fallback_application_name"))
+    }
+
+    /// The password of the connection string or its service. One from the environment may be meant for another role.
+    pub fn own_password(&self) -> Option<&str> {
+        self.get("password").filter(|_| self.has_own_password)
     }
 
     /// The configured password, or else the entry for `host` in the password file. Blocks while reading it.

@@ -4,34 +4,63 @@ use std::num::NonZeroU16;
 use std::process::ExitCode;
 
 use postrider_rabbitmq::{
-    Declaration, Partitions, Topology, TopologyError, TopologyObject, declare_topology, exchange_type,
+    Declaration, Partitions, Settings, Topology, TopologyError, TopologyObject, declare_topology,
+    exchange_type,
 };
 use postrider_relay::has_literal_wildcard;
 use postrider_service::config::{Config, ConfigError, build};
 use postrider_service::output::{notice, print, print_json};
 use serde_json::{Value, json};
 
-use crate::cli::{DeclareArgs, Queue};
+use crate::cli::Queue;
 
 /// Runs `postrider queue declare`.
 pub async fn queue(config: &Config, Queue::Declare(args): &Queue) -> anyhow::Result<ExitCode> {
     let mut settings = build::publisher(config)?;
     "postrider queue".clone_into(&mut settings.connection_name);
-    if let Some(exchange) = &args.exchange {
-        settings.exchange.clone_from(exchange);
-    }
-    if settings.exchange.is_empty() {
-        let message = "bind the queue: rabbitmq.exchange is empty or a template; give --exchange";
-        return Err(ConfigError(message.to_owned()).into());
-    }
     let topology = Topology {
         queue: args.name.clone(),
         patterns: args.bind.clone(),
-        partitions: partitions(config, args)?,
+        partitions: partitions(
+            config,
+            args.partitions.and_then(NonZeroU16::new),
+            args.hash_header.as_deref(),
+        )?,
     };
-    let found = Box::pin(exchange_type(&settings)).await;
+    let declarations =
+        declare(&bound_to(settings, args.exchange.as_deref())?, &topology, args.dry_run).await?;
+    let results =
+        declarations.iter().map(|declaration| (&declaration.object, state(declaration, args.dry_run)));
+    if args.output.json {
+        return print_json(&results.map(|(object, state)| to_json(object, state)).collect::<Vec<_>>());
+    }
+    for (object, state) in results {
+        print(&format!("{object}: {state}\n"))?;
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Sets the exchange to which a queue is bound, unless that is the relay's.
+pub(super) fn bound_to(mut settings: Settings, exchange: Option<&str>) -> Result<Settings, ConfigError> {
+    if let Some(exchange) = exchange {
+        exchange.clone_into(&mut settings.exchange);
+    }
+    if settings.exchange.is_empty() {
+        let message = "bind the queue: rabbitmq.exchange is empty or a template; give --exchange, or exchange in a [[consumer]] section";
+        return Err(ConfigError(message.to_owned()));
+    }
+    Ok(settings)
+}
+
+/// Checks the patterns, creates what is missing, and prints what the user has to know about the result.
+pub(super) async fn declare(
+    settings: &Settings,
+    topology: &Topology,
+    dry_run: bool,
+) -> anyhow::Result<Vec<Declaration>> {
+    let found = Box::pin(exchange_type(settings)).await;
     let (exchange, actual_type) = (&settings.exchange, found.as_ref().unwrap_or(&settings.exchange_type));
-    for pattern in &args.bind {
+    for pattern in &topology.patterns {
         if let Some(why) = why_nothing_matches(pattern, exchange, actual_type) {
             let assumed =
                 if found.is_none() { ". The type was taken from rabbitmq.exchange_type" } else { "" };
@@ -41,7 +70,7 @@ pub async fn queue(config: &Config, Queue::Declare(args): &Queue) -> anyhow::Res
             );
         }
     }
-    let mut declarations = match Box::pin(declare_topology(&settings, &topology, args.dry_run)).await {
+    let mut declarations = match Box::pin(declare_topology(settings, topology, dry_run)).await {
         Err(TopologyError::Invalid(message)) => return Err(ConfigError(message).into()),
         result => result?,
     };
@@ -51,7 +80,7 @@ pub async fn queue(config: &Config, Queue::Declare(args): &Queue) -> anyhow::Res
              permission on it; the patterns were checked for the type {actual_type} (rabbitmq.exchange_type)"
         ));
     }
-    for pattern in &args.bind {
+    for pattern in &topology.patterns {
         if let Some(effect) = unexpected_effect(pattern, exchange, actual_type) {
             notice(&format!("the pattern {pattern:?} {effect}"));
         }
@@ -61,10 +90,10 @@ pub async fn queue(config: &Config, Queue::Declare(args): &Queue) -> anyhow::Res
     {
         kind.clone_from(actual_type);
     }
-    if let Some(count) = args.partitions {
+    if let Some(Partitions { count, .. }) = &topology.partitions {
         notice(&format!(
             "to read all partitions, give each replica queue={:?} and partitions={count}",
-            args.name
+            topology.queue
         ));
         notice(
             "order across a restart of RabbitMQ needs Khepri or sequence numbers, because aggregates can otherwise \
@@ -77,15 +106,7 @@ pub async fn queue(config: &Config, Queue::Declare(args): &Queue) -> anyhow::Res
              repeat this command while they have neither",
         );
     }
-    let results =
-        declarations.iter().map(|declaration| (&declaration.object, state(declaration, args.dry_run)));
-    if args.output.json {
-        return print_json(&results.map(|(object, state)| to_json(object, state)).collect::<Vec<_>>());
-    }
-    for (object, state) in results {
-        print(&format!("{object}: {state}\n"))?;
-    }
-    Ok(ExitCode::SUCCESS)
+    Ok(declarations)
 }
 
 /// Explains a wildcard that an exchange of the type `kind` takes literally, so that the queue would stay empty.
@@ -121,13 +142,18 @@ fn unexpected_effect(pattern: &str, exchange: &str, kind: &str) -> Option<String
     }
 }
 
-fn partitions(config: &Config, args: &DeclareArgs) -> Result<Option<Partitions>, ConfigError> {
-    let Some(count) = args.partitions.and_then(NonZeroU16::new) else { return Ok(None) };
+pub(super) fn partitions(
+    config: &Config,
+    count: Option<NonZeroU16>,
+    hash_header: Option<&str>,
+) -> Result<Option<Partitions>, ConfigError> {
+    let Some(count) = count else { return Ok(None) };
     // RabbitMQ sends all messages that lack the header to the same partition.
     let default = config.message.own_headers.then(|| "aggregate_id".to_owned());
-    let Some(hash_header) = args.hash_header.clone().or(default) else {
+    let Some(hash_header) = hash_header.map(str::to_owned).or(default) else {
         let message = "partition by aggregate: with message.own_headers = false, messages have no aggregate_id \
-                       header; give --hash-header with a header that identifies the aggregate";
+                       header; give --hash-header with a header that identifies the aggregate, or hash_header in a \
+                       [[consumer]] section";
         return Err(ConfigError(message.to_owned()));
     };
     Ok(Some(Partitions { count, hash_header }))
@@ -137,7 +163,7 @@ fn is_untouched_binding(declaration: &Declaration) -> bool {
     matches!(declaration, Declaration { object: TopologyObject::Binding { .. }, existed: Some(true) })
 }
 
-fn state(declaration: &Declaration, dry_run: bool) -> &'static str {
+pub(super) fn state(declaration: &Declaration, dry_run: bool) -> &'static str {
     match (declaration.existed, dry_run) {
         _ if is_untouched_binding(declaration) => "unchanged",
         (Some(true), _) => "present",

@@ -114,6 +114,20 @@ impl Server {
         Server { password: Some(password), ..self }
     }
 
+    /// The same server for another role, whose password comes from `PGPASSWORD` or the password file.
+    #[must_use]
+    pub fn for_user(self, user: &str) -> Server {
+        let settings = Arc::new(self.settings.for_user(user));
+        Server { user: user.to_owned(), password: None, settings, ..self }
+    }
+
+    /// The configured password in the form in which the server stores it, so that no statement contains the password itself.
+    pub fn password_verifier(&self) -> Result<Option<String>, UrlError> {
+        let password = self.password.as_ref().map(Password::read).transpose()?;
+        let password = password.or_else(|| self.settings.own_password().map(str::to_owned));
+        Ok(password.map(|password| postgres_protocol::password::scram_sha_256(password.as_bytes())))
+    }
+
     /// Applies settings per transaction instead of per session, as a transaction pooler requires. Without this call,
     /// that happens only if the login detects a pooler.
     #[must_use]

@@ -5,6 +5,7 @@
 pub(crate) mod exchange_type;
 pub(crate) mod length;
 mod plan;
+pub(crate) mod unbind;
 
 use lapin::ExchangeKind;
 use lapin::options::{ExchangeBindOptions, ExchangeDeclareOptions, QueueBindOptions, QueueDeclareOptions};

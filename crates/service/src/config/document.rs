@@ -84,13 +84,19 @@ pub(super) fn to_config(values: &Values) -> Config {
     config
 }
 
-/// Parses a TOML document into `values`, and returns its unparsed `[[route]]` sections. `origin` maps a byte
-/// offset to its source.
+/// The unparsed sections that a document may repeat.
+#[derive(Default)]
+pub(super) struct Repeated<'a> {
+    pub(super) routes: Vec<Spanned<DeValue<'a>>>,
+    pub(super) consumers: Vec<Spanned<DeValue<'a>>>,
+}
+
+/// Parses a TOML document into `values`. `origin` maps a byte offset to its source.
 pub(super) fn read_document<'a>(
     text: &'a str,
     origin: &dyn Fn(usize) -> Origin,
     values: &mut Values,
-) -> Result<Vec<Spanned<DeValue<'a>>>, ConfigError> {
+) -> Result<Repeated<'a>, ConfigError> {
     // Use only the error's message. The full report quotes the line, which may contain a password.
     let document = DeTable::parse(text).map_err(|error| {
         let span = error.span().unwrap_or_default();
@@ -104,10 +110,13 @@ pub(super) fn read_document<'a>(
         });
         ConfigError(format!("read the configuration file {}: {}{hint}", origin(span.start), error.message()))
     })?;
-    let mut routes = Vec::new();
+    let mut repeated = Repeated::default();
     for (section, table) in document.get_ref() {
-        if let ("route", DeValue::Array(tables)) = (&**section.get_ref(), table.get_ref()) {
-            routes.extend(tables.iter().cloned());
+        if let (name @ ("route" | "consumer"), DeValue::Array(tables)) =
+            (&**section.get_ref(), table.get_ref())
+        {
+            let list = if name == "route" { &mut repeated.routes } else { &mut repeated.consumers };
+            list.extend(tables.iter().cloned());
             continue;
         }
         let at = origin(section.span().start);
@@ -120,7 +129,7 @@ pub(super) fn read_document<'a>(
         };
         read_section(section, table, origin, values)?;
     }
-    Ok(routes)
+    Ok(repeated)
 }
 
 /// Reads the keys of one section.
@@ -191,6 +200,9 @@ pub(super) fn find(section: &str, name: &str, origin: &Origin) -> Result<&'stati
 
 fn unknown_section(name: &str, origin: &Origin) -> ConfigError {
     let hint = match name {
+        "consumer" | "consumers" => {
+            "write [[consumer]] in the configuration file for each consumer".to_owned()
+        }
         "route" | "routes" => "write [[route]] for each additional route".to_owned(),
         _ => format!("did you mean {}?", most_similar(|key| strsim::jaro_winkler(key.section, name)).section),
     };

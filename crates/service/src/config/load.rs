@@ -18,7 +18,7 @@ use super::document::{
 use super::keys::KEYS;
 use super::options::Options;
 use super::origin::{Origin, Values};
-use super::{Config, ConfigError, SecretUrl, check, route};
+use super::{Config, ConfigError, Consumer, SecretUrl, check, consumer, route};
 
 /// The prefix of the environment variables.
 const PREFIX: &str = "POSTRIDER_";
@@ -54,7 +54,7 @@ impl Sources {
     /// Reads, merges and validates all sources.
     pub fn load(self) -> Result<Loaded, ConfigError> {
         let mut values = defaults();
-        let (mut warnings, mut routes) = (Vec::new(), Vec::new());
+        let (mut warnings, mut routes, mut consumers) = (Vec::new(), Vec::new(), Vec::new());
         let variables = prefixed(self.variables)?;
         let variable = |name: &str| {
             let text = variables.get(&format!("{PREFIX}{name}"))?;
@@ -64,7 +64,7 @@ impl Sources {
             (variable("CONFIG").map(PathBuf::from), variable("INBOX_URL").map(SecretUrl::new));
         let options = Options::new(self.file.as_deref(), &self.set);
         if let Some(path) = self.file.or(named) {
-            routes = read_file(&path, &mut values)?;
+            (routes, consumers) = read_file(&path, &mut values)?;
         }
         read_variables(&variables, &mut values, &mut warnings)?;
         for setting in &self.set {
@@ -78,6 +78,7 @@ impl Sources {
         config.rabbitmq.password = password(config.rabbitmq.password_file.as_deref(), "rabbitmq")?;
         check::check(&config, &values).map_err(|error| ConfigError(error.to_string()))?;
         config.routes = routes.iter().map(|route| route.to_config(&values)).collect::<Result<_, _>>()?;
+        config.consumers = consumers;
         mask(&mut values);
         Ok(Loaded { config, values, routes, inbox_url, options, warnings })
     }
@@ -174,15 +175,23 @@ fn read_set(setting: &str, values: &mut Values) -> Result<(), ConfigError> {
     insert(key, variables::parse(key, text), Origin::Set, values)
 }
 
-/// Reads the configuration file into `values`, and returns its `[[route]]` sections.
-fn read_file(path: &Path, values: &mut Values) -> Result<Vec<route::RouteSection>, ConfigError> {
+/// Reads the configuration file into `values`, and returns its `[[route]]` and `[[consumer]]` sections.
+fn read_file(
+    path: &Path,
+    values: &mut Values,
+) -> Result<(Vec<route::RouteSection>, Vec<Consumer>), ConfigError> {
     let text = postrider_credentials::read_text(path)
         .map_err(|error| ConfigError(format!("read the configuration file {}: {error}", path.display())))?;
     let line = |offset: usize| text[..offset].matches('\n').count() + 1;
     let origin = |offset: usize| Origin::File { path: path.to_owned(), line: line(offset) };
-    let routes = read_document(&text, &origin, values)?;
+    let repeated = read_document(&text, &origin, values)?;
     resolve_relative_paths(path, values);
-    routes.iter().map(|table| route::read(table.get_ref(), &origin(table.span().start), &origin)).collect()
+    let routes = repeated
+        .routes
+        .iter()
+        .map(|table| route::read(table.get_ref(), &origin(table.span().start), &origin));
+    let folder = path.parent().unwrap_or(Path::new(""));
+    Ok((routes.collect::<Result<_, _>>()?, consumer::read(repeated.consumers, folder, &origin)?))
 }
 
 /// Resolves relative `*_file` paths against the directory of the configuration file. This lets systemd pass

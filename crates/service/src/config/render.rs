@@ -43,6 +43,7 @@ pub fn effective(loaded: &Loaded) -> String {
     for route in &loaded.routes {
         route.print(&mut text);
     }
+    text.extend(loaded.config.consumers.iter().map(super::Consumer::printed));
     text
 }
 

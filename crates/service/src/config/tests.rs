@@ -33,6 +33,7 @@ fn the_two_urls_alone_are_enough() {
     )
     .expect("load");
     let Config {
+        consumers: _,
         postgres,
         outbox,
         message,

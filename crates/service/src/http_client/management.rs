@@ -1,4 +1,4 @@
-//! A read-only client for RabbitMQ's management HTTP API, used by `doctor`.
+//! A client for RabbitMQ's management HTTP API. Only `consumers apply` changes anything through it.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -8,8 +8,8 @@ use anyhow::{Context as _, bail};
 use bytes::Bytes;
 use percent_encoding::{NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 use postrider_credentials::{Roots, Trust};
-use reqwest::StatusCode;
-use reqwest::header::DATE;
+use reqwest::header::{CONTENT_TYPE, DATE};
+use reqwest::{Method, StatusCode};
 use rustls::ClientConfig;
 use serde::de::DeserializeOwned;
 use url::Url;
@@ -111,12 +111,8 @@ impl Management {
         &self,
         parts: &[&str],
     ) -> anyhow::Result<Option<(T, Option<SystemTime>)>> {
-        let mut path = format!("{}/api", self.prefix);
-        for part in parts {
-            path.push('/');
-            path.extend(utf8_percent_encode(part, NON_ALPHANUMERIC));
-        }
-        let (status, date, body) = self.fetch(&path).await.with_context(|| format!("GET {path}"))?;
+        let path = self.path(parts);
+        let (status, date, body) = self.fetch(&path, None).await.with_context(|| format!("GET {path}"))?;
         match status {
             StatusCode::OK => serde_json::from_slice(&body)
                 .with_context(|| format!("read the answer to GET {path}"))
@@ -127,10 +123,45 @@ impl Management {
         }
     }
 
-    async fn fetch(&self, path: &str) -> anyhow::Result<(StatusCode, Option<SystemTime>, Bytes)> {
+    /// Creates or replaces the resource at the path segments `parts`.
+    pub async fn put(&self, parts: &[&str], resource: &serde_json::Value) -> anyhow::Result<()> {
+        let path = self.path(parts);
+        let (status, _, body) =
+            self.fetch(&path, Some(resource)).await.with_context(|| format!("PUT {path}"))?;
+        if !status.is_success() {
+            let answer = serde_json::from_slice::<serde_json::Value>(&body).unwrap_or_default();
+            bail!("PUT {path}: {status} {}", answer["reason"].as_str().unwrap_or_default());
+        }
+        Ok(())
+    }
+
+    /// The user and the password that are sent with each request.
+    pub fn login(&self) -> Option<(&str, &str)> {
+        self.login.as_ref().map(|(user, password)| (&**user, &**password))
+    }
+
+    fn path(&self, parts: &[&str]) -> String {
+        let mut path = format!("{}/api", self.prefix);
+        for part in parts {
+            path.push('/');
+            path.extend(utf8_percent_encode(part, NON_ALPHANUMERIC));
+        }
+        path
+    }
+
+    /// Sends `PUT` if there is a resource, and otherwise `GET`.
+    async fn fetch(
+        &self,
+        path: &str,
+        resource: Option<&serde_json::Value>,
+    ) -> anyhow::Result<(StatusCode, Option<SystemTime>, Bytes)> {
         let address = format!("{}:{}", self.host, self.port);
         let tls = self.tls.as_ref().map(TlsFiles::client_config).transpose()?;
-        let mut request = super::client(tls)?.get(format!("{}://{address}{path}", self.scheme()));
+        let method = if resource.is_some() { Method::PUT } else { Method::GET };
+        let mut request = super::client(tls)?.request(method, format!("{}://{address}{path}", self.scheme()));
+        if let Some(resource) = resource {
+            request = request.header(CONTENT_TYPE, "application/json").body(resource.to_string());
+        }
         if let Some((user, password)) = &self.login {
             request = request.basic_auth(user, Some(password));
         }

@@ -1,11 +1,15 @@
 {{/* Renders a configuration as TOML. Helm's toToml can write integers as floats, which the relay rejects. */}}
 {{- define "postrider.toml" -}}
-{{- range $name, $section := omit . "route" }}
+{{- range $name, $section := omit . "route" "consumer" }}
 [{{ $name }}]
 {{- include "postrider.tomlKeys" (list "" $section) }}
 {{- end }}
 {{- range .route }}
 [[route]]
+{{- include "postrider.tomlKeys" (list "" .) }}
+{{- end }}
+{{- range .consumer }}
+[[consumer]]
 {{- include "postrider.tomlKeys" (list "" .) }}
 {{- end }}
 {{- end }}

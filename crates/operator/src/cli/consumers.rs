@@ -1,0 +1,30 @@
+//! Arguments of `postrider consumers`.
+
+use clap::{Args, Subcommand};
+
+use super::non_empty;
+
+#[derive(Debug, Subcommand)]
+pub enum Consumers {
+    /// Create the queues, inboxes and privileges of the consumers in the configuration
+    Apply(ApplyArgs),
+    /// Delete the record of a consumer that the configuration no longer describes
+    Forget {
+        /// The consumer's name
+        #[arg(value_parser = non_empty())]
+        name: String,
+    },
+}
+
+#[derive(Debug, Args)]
+pub struct ApplyArgs {
+    /// Log in to each database as this administrator, with the password from `PGPASSWORD` or `~/.pgpass`
+    #[arg(long, value_name = "ROLE", value_parser = non_empty())]
+    pub(crate) admin: Option<String>,
+    /// Let this role operate the relay and the consumers' inboxes (repeatable)
+    #[arg(long, value_name = "ROLE", value_parser = non_empty())]
+    pub(crate) operator: Vec<String>,
+    /// Print what would be done, including the grants and permissions
+    #[arg(long)]
+    pub(crate) dry_run: bool,
+}
