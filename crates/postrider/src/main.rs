@@ -87,7 +87,7 @@ fn start_configured(cli: Cli) -> anyhow::Result<ExitCode> {
 }
 
 fn runtime_for(command: &Command) -> std::io::Result<Runtime> {
-    if matches!(command, Command::Replay { .. }) {
+    if matches!(command, Command::Replay { .. } | Command::Verify(_)) {
         // Behind a pooler, a replay prints while a transaction is open. A stopped terminal or a full pipe blocks the main
         // thread, so the connections and their heartbeats run on another.
         return Builder::new_multi_thread().worker_threads(1).enable_all().build();

@@ -13,8 +13,9 @@ const EXAMPLES: [(&str, &[&str]); 18] = [
     (
         "verify",
         &[
-            "verify --consumer billing --since 1d --inbox-url postgres://ops@db2/billing",
-            "verify --consumer billing --queue billing --bind 'order.*'",
+            "verify",
+            "verify --consumer billing --repair",
+            "verify --consumer audit --queue audit --bind 'order.*' --inbox-url postgres://ops@db2/audit",
         ],
     ),
     ("tail", &["tail --aggregate order/42"]),

@@ -75,7 +75,7 @@ pub(super) struct Event {
     pub(super) stored_at: Option<Position>,
     /// The row does not match `outbox.only` now.
     #[serde(skip)]
-    pub(super) is_filtered: bool,
+    is_filtered: bool,
     /// The route that the configuration gives now, if it differs from the stored one.
     #[serde(skip)]
     new_route: Option<String>,

@@ -21,6 +21,7 @@ use self::window::Window;
 use super::{connect_to_relay, exit_code, selection};
 use crate::cli::Replay;
 use crate::queries;
+use crate::queries::replay::{ReplayPlan, ReplayTo};
 
 /// How long submission may stall with `--no-wait`.
 const SUBMIT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -137,7 +138,7 @@ async fn send(
         print_json(&output)?;
     }
     // These problems can also accompany an interruption.
-    problems.extend(explain_parked(&parked, replay));
+    problems.extend(explain_parked(&parked, replay.destination()));
     problems.extend(explain_unsent(&output, &submission));
     match interruption {
         Some(interruption) => {
@@ -146,6 +147,45 @@ async fn send(
         None => problems.extend(conclude(&output, &submission, replay, problems.is_empty())?),
     }
     Ok(report(&problems))
+}
+
+/// Sends the rows of a plan for `verify --repair`, and waits for the relay. Returns the number of submitted events, and the
+/// problems if one of those has not reached a queue.
+pub(super) async fn send_plan(
+    admin: &Admin,
+    target: &RelayTarget,
+    config: &Config,
+    plan: ReplayPlan,
+    to: ReplayTo<'_>,
+) -> anyhow::Result<(u64, Vec<String>)> {
+    queries::check_relay_reads_requests(admin, target).await?;
+    let before = preflight::source_end(admin, target.slot()).await?;
+    let window = window(admin, target, config).await?;
+    let id = queries::start_replay(admin, target.slot()).await?;
+    let mut submission = Submission::new(admin, target, id, window, SUBMIT_TIMEOUT)?;
+    let interruption = match submission.submit(&plan, to).await? {
+        None => submission.settle().await?,
+        interruption => interruption,
+    };
+    let parked = queries::parked_replay_rows(admin, target, before, id).await?;
+    let output = ResultJson {
+        asked: submission.asked,
+        settled: Some(interruption.is_none()),
+        parked: Some(parked.iter().map(|(_, events)| events).sum()),
+        ..ResultJson::default()
+    };
+    let mut problems = Vec::from_iter(explain_parked(&parked, to));
+    problems.extend(explain_unsent(&output, &submission));
+    if submission.unrouted > 0 {
+        let events = count(submission.unrouted, "event");
+        problems.push(format!(
+            "{events} reached no queue: create the queue and its bindings, and repeat the command"
+        ));
+    }
+    if let Some(interruption) = interruption {
+        problems.push(explain(admin, target, &submission, interruption, plan.len()).await);
+    }
+    Ok((submission.asked, problems))
 }
 
 /// How far the requests may be ahead of the relay. Without a relay there is no pace to keep.
@@ -158,10 +198,10 @@ async fn window(admin: &Admin, target: &RelayTarget, config: &Config) -> anyhow:
 }
 
 /// Says how to send the copies that were quarantined. `parked` has their number for each reason.
-fn explain_parked(parked: &[(String, u64)], replay: &Replay) -> Option<String> {
+fn explain_parked(parked: &[(String, u64)], to: ReplayTo<'_>) -> Option<String> {
     let events: u64 = parked.iter().map(|(_, events)| events).sum();
     let is_refused = parked.iter().any(|(reason, _)| reason == Reason::ChannelClosed.as_str());
-    let hint = if is_refused && replay.queue.is_some() {
+    let hint = if is_refused && matches!(to, ReplayTo::Queue(_)) {
         "; --queue requires the relay's write permission on amq.default. Grant it, then run: postrider quarantine retry \
          --reason channel_closed"
     } else {

@@ -1,4 +1,4 @@
-//! `postrider verify`: compares the outbox with a consumer's inbox.
+//! `postrider verify`: compares the outbox with the inboxes of its consumers.
 //!
 //! The inbox alone says which events are handled. For the others, the states of `find` say whether the relay still has them.
 
@@ -6,11 +6,13 @@ mod comparison;
 mod doubts;
 mod examination;
 mod expected;
-mod fix;
 mod inbox;
+mod missing;
 mod outcome;
 mod reason;
+mod repair;
 mod report;
+mod subject;
 mod verdict;
 
 use std::process::ExitCode;
@@ -18,18 +20,21 @@ use std::time::Duration;
 
 use postrider_postgres::connect::sqlstate::Operation;
 use postrider_postgres::preflight::{self, Intent};
-use postrider_postgres::{Admin, Marking, RelayTarget, findings, prune};
+use postrider_postgres::{Admin, Error, Marking, RelayTarget, findings, prune};
 use postrider_rabbitmq::{QueueLength, queue_length};
 use postrider_service::config::{Config, ConfigError, Loaded, SecretUrl, build};
+use postrider_service::consumers::connect_inbox;
 use postrider_service::output::progress::Progress;
-use postrider_service::output::table::count;
+use postrider_service::output::table::{count, escape};
 use postrider_service::output::{notice, print, print_json};
+use serde_json::json;
 
 use self::comparison::Comparison;
 use self::doubts::refusal;
 use self::inbox::Inbox;
 use self::report::Report;
-use super::{check_event_times, connect_to_relay, exit_code, find, selection};
+use self::subject::Subject;
+use super::{EXIT_USAGE, check_event_times, connect_to_relay, exit_code, find, selection};
 use crate::cli::{self, Verify};
 use crate::queries::events::EventFilter;
 use crate::queries::{self, Scan, Selection};
@@ -39,88 +44,178 @@ const SETTLED_AFTER_S: u64 = 300;
 /// In a table without an event time, the latest rows are compared too. The command waits this long for their events.
 const GRACE: Duration = Duration::from_secs(10);
 
+/// What the comparisons of all consumers share.
+struct Run<'a> {
+    loaded: &'a Loaded,
+    args: &'a Verify,
+    admin: &'a Admin,
+    target: RelayTarget,
+    filter: EventFilter,
+    default_until: Option<String>,
+}
+
 /// Runs `postrider verify`.
 pub async fn verify(loaded: &Loaded, args: &Verify) -> anyhow::Result<ExitCode> {
     let config = &loaded.config;
     selection::check_aggregates(config, &args.filter.aggregate)?;
     check_settings(config)?;
     let target = selection::target(config, args.filter.table.as_ref())?;
-    let admin = connect_to_relay(config, Intent::ReadTables).await?;
-    check_relay(&admin, &target).await?;
-    let inbox_admin = match args.inbox_url.as_deref().or(loaded.inbox_url.as_ref().map(SecretUrl::expose)) {
-        Some(url) => inbox::connect(url).await?,
-        None => admin.clone(),
-    };
-    let inbox = Inbox::open(&inbox_admin, args).await?;
-
-    let filter = selection::resolve(&admin, &target, &args.filter).await?;
+    let intent = if args.repair { Intent::UseTables } else { Intent::ReadTables };
+    let admin = &connect_to_relay(config, intent).await?;
+    check_relay(admin, &target).await?;
+    let subjects = subject::choose(admin, config, args).await?;
+    let filter = selection::resolve(admin, &target, &args.filter).await?;
     let default_until = match filter.until {
         Some(_) => None,
-        None => queries::resolve_time(&admin, "now", SETTLED_AFTER_S).await?.ok(),
+        None => queries::resolve_time(admin, "now", SETTLED_AFTER_S).await?.ok(),
     };
-    // The comparison applies --type itself, in order to notice a value that leaves out handled events.
-    let scanned = EventFilter { types: Vec::new(), ..filter.clone() };
-    let selection = Selection { filter: &scanned, default_until: default_until.as_deref() };
-    let scan = Box::pin(Scan::begin(&admin, &target, selection)).await?;
-    if let Some(table) = scan.table_without_ids() {
-        let why = format!(
-            "the table {table} has no column for outbox.id, so the ids of its messages are not stored"
-        );
-        return Err(refusal(&why).into());
+    let run = Run { loaded, args, admin, target, filter, default_until };
+    if args.consumer.is_none() {
+        return Box::pin(run.check_all(&subjects)).await;
     }
-    let mut grace = Duration::ZERO;
-    if let Some(until) = &default_until {
-        describe_default_until(&scan, until).await?;
-        match scan.table_without_times() {
-            Some(_) if scan.has_commit_times() => grace = GRACE,
-            None if filter.since.is_none() => check_event_times(&admin, &target).await?,
-            _ => {}
-        }
-    }
-
-    if let Some(why) = explain_empty_period(&admin, &args.filter, &scan).await? {
-        return Err(refusal(&why).into());
-    }
-
-    let mut comparison = Comparison::begin(&admin, config, args, &scan, &inbox, grace).await?;
-    let mut progress = Progress::begin("events compared", scan.pages().iter().map(|page| page.rows).sum());
-    let mut done = 0;
-    for page in scan.pages() {
-        Box::pin(comparison.add(page)).await?;
-        done += page.rows;
-        progress.set_done(done);
-    }
-    drop(progress);
-
-    let mut outcome = comparison.finish();
-    if !outcome.doubts.is_empty() {
-        return Err(refusal(&outcome.doubts.join(". Also, ")).into());
-    }
-    let queue = match &args.queue {
-        Some(name) => read_length(config, name).await,
-        None => None,
-    };
-    // This comes last, so that it includes the rows that were pruned during the comparison.
-    outcome.pruned_until = pruned_until(&admin, &target, filter.since.as_deref()).await?;
-    let period = (filter.since, filter.until.or(default_until));
-    let mut report = Box::pin(Report::new(outcome, loaded, args, &scan, queue, period)).await?;
-    if config.rabbitmq.management_url.is_some() {
-        find::queues::look_up(config, &mut report.events).await;
-    }
+    let report = Box::pin(run.check(&subjects[0])).await?;
     if args.output.json {
         print_json(&report)?;
-    } else {
-        print(&report.page())?;
-    }
-    for remark in report.remarks(loaded, args, &scan, &inbox.lookup) {
-        notice(&remark);
-    }
-    match report.unproven() {
-        Some(line) if args.output.json => notice(&line),
-        Some(line) => print(&(line + "\n"))?,
-        None => {}
     }
     Ok(exit_code(report.passes()))
+}
+
+impl Run<'_> {
+    /// A consumer that cannot be compared does not hide the losses of the others.
+    async fn check_all(&self, subjects: &[Subject<'_>]) -> anyhow::Result<ExitCode> {
+        let (mut reports, mut code) = (Vec::new(), 0);
+        for subject in subjects {
+            if !self.args.output.json {
+                let gap = if reports.is_empty() { "" } else { "\n" };
+                print(&format!("{gap}consumer {}\n", escape(subject.name)))?;
+            }
+            let (report, own_code) = match Box::pin(self.check(subject)).await {
+                Ok(report) => (serde_json::to_value(&report)?, u8::from(!report.passes())),
+                Err(error) => {
+                    let message = match error.downcast_ref() {
+                        Some(Error::Stop(problem)) => problem.to_string(),
+                        _ => format!("failed to {error:#}"),
+                    };
+                    notice(&format!("consumer {:?}: {message}", subject.name));
+                    let code = if error.is::<ConfigError>() { EXIT_USAGE } else { 1 };
+                    (json!({"consumer": subject.name, "error": message}), code)
+                }
+            };
+            reports.push(report);
+            code = code.max(own_code);
+        }
+        if self.args.output.json {
+            print_json(&json!({"consumers": reports}))?;
+        }
+        Ok(ExitCode::from(code))
+    }
+
+    /// Compares one consumer, repairs it if asked to, and prints all but the JSON.
+    async fn check(&self, subject: &Subject<'_>) -> anyhow::Result<Report> {
+        let Self { loaded, args, admin, target, filter, default_until } = self;
+        let config = &loaded.config;
+        if subject.awaits_history {
+            // A repair would send the history to a queue that is not ready for it.
+            return Err(
+                refusal("the consumer has not received its history; run postrider consumers start").into()
+            );
+        }
+        let inbox_admin = self.connect_inbox(subject).await?;
+        let inbox = Inbox::open(&inbox_admin, subject).await?;
+        let (scan, grace) = Box::pin(self.scan(subject)).await?;
+        let mut comparison = Comparison::begin(admin, config, args, subject, &scan, &inbox, grace).await?;
+        let mut progress =
+            Progress::begin("events compared", scan.pages().iter().map(|page| page.rows).sum());
+        let mut done = 0;
+        for page in scan.pages() {
+            Box::pin(comparison.add(page)).await?;
+            done += page.rows;
+            progress.set_done(done);
+        }
+        drop(progress);
+
+        let mut outcome = comparison.finish();
+        if !outcome.doubts.is_empty() {
+            return Err(refusal(&outcome.doubts.join(". Also, ")).into());
+        }
+        let length = match subject.queue {
+            Some(name) => read_length(config, name).await,
+            None => None,
+        };
+        // This comes last, so that it includes the rows that were pruned during the comparison.
+        outcome.pruned_until = pruned_until(admin, target, filter.since.as_deref()).await?;
+        if let (Some(pruned), Some(since)) = (&outcome.pruned_until, &subject.since)
+            && queries::is_earlier(admin, (pruned, 0), (since, 0)).await?
+        {
+            outcome.pruned_until = None;
+        }
+        let destination = repair::destination(subject, &outcome.missing, length.as_ref());
+        let repair = if args.repair {
+            Some(repair::send((admin, target, config), &scan, &outcome.missing, destination).await?)
+        } else {
+            None
+        };
+        let period = (filter.since.clone(), filter.until.clone().or_else(|| default_until.clone()));
+        let mut report = Report::new(outcome, subject, length.as_ref(), period, repair);
+        report.add_steps(&repair::command(loaded, args, subject, filter), &filter.ids);
+        if config.rabbitmq.management_url.is_some() {
+            find::queues::look_up(config, &mut report.events).await;
+        }
+        if !args.output.json {
+            print(&report.page())?;
+        }
+        let remarks = report.remarks(subject, &scan, &inbox.lookup, destination.is_some());
+        for remark in remarks.iter().chain(&report.password_remark(loaded, args)) {
+            notice(remark);
+        }
+        match report.unproven() {
+            Some(line) if args.output.json => notice(&line),
+            Some(line) => print(&(line + "\n"))?,
+            None => {}
+        }
+        Ok(report)
+    }
+
+    async fn connect_inbox(&self, subject: &Subject<'_>) -> anyhow::Result<Admin> {
+        let url = self.args.inbox_url.as_deref().or(self.loaded.inbox_url.as_ref().map(SecretUrl::expose));
+        let own = match (subject.section, url) {
+            (Some(section), _) => connect_inbox(section, self.admin).await?,
+            (None, Some(url)) => Some(inbox::connect(url).await?),
+            (None, None) => None,
+        };
+        Ok(own.unwrap_or_else(|| self.admin.clone()))
+    }
+
+    /// Selects the rows to compare. Also returns how long to wait for the latest events.
+    async fn scan(&self, subject: &Subject<'_>) -> anyhow::Result<(Scan<'_>, Duration)> {
+        let Self { args, admin, target, filter, default_until, .. } = self;
+        // The comparison applies --type itself, in order to notice a value that leaves out handled events.
+        let selection = Selection {
+            filter: &EventFilter { types: Vec::new(), ..filter.clone() },
+            default_until: default_until.as_deref(),
+            sent_since: subject.since.as_deref(),
+        };
+        let scan = Scan::begin(admin, target, selection).await?;
+        if let Some(table) = scan.table_without_ids() {
+            let why = format!(
+                "the table {table} has no column for outbox.id, so the ids of its messages are not stored"
+            );
+            return Err(refusal(&why).into());
+        }
+        let mut grace = Duration::ZERO;
+        if let Some(until) = default_until {
+            describe_default_until(&scan, until).await?;
+            match scan.table_without_times() {
+                Some(_) if scan.has_commit_times() => grace = GRACE,
+                None if filter.since.is_none() => check_event_times(admin, target).await?,
+                _ => {}
+            }
+        }
+        match explain_empty_period(admin, &args.filter, &scan).await? {
+            Some(why) => Err(refusal(&why).into()),
+            None => Ok((scan, grace)),
+        }
+    }
 }
 
 /// The time of the latest pruned event, if that is within the period. The time of the relay's set-up begins no period: it only
@@ -221,7 +316,9 @@ async fn read_length(config: &Config, queue: &str) -> Option<QueueLength> {
     match length.await {
         Ok(Some(length)) => return Some(length),
         Ok(None) => {
-            notice(&format!("the queue {queue:?} does not exist; create it with postrider queue declare"));
+            notice(&format!(
+                "the queue {queue:?} does not exist; create it with postrider consumers apply or postrider queue declare"
+            ));
         }
         Err(error) => notice(&format!("the length of the queue is unknown: failed to {error:#}")),
     }

@@ -179,7 +179,7 @@ pub struct ReplayPlan {
 
 impl ReplayPlan {
     /// Selects the rows `o` of `outboxes` that meet an SQL condition.
-    async fn read(
+    pub(super) async fn read(
         admin: &Admin,
         outboxes: Vec<Outbox>,
         condition: impl Fn(&Outbox) -> String,
@@ -299,7 +299,7 @@ impl ReplayPlan {
 
     /// Reads a select list for each row, removes the rows for which `is_unwanted` holds, and returns their number.
     /// `is_unwanted` also gets the row's place in the plan.
-    async fn remove_if(
+    pub(super) async fn remove_if(
         &mut self,
         admin: &Admin,
         what: &str,

@@ -33,7 +33,7 @@ impl fmt::Debug for Secret {
 pub struct SecretUrl(String);
 
 impl SecretUrl {
-    pub(crate) fn new(text: impl Into<String>) -> Self {
+    pub fn new(text: impl Into<String>) -> Self {
         Self(text.into())
     }
 
@@ -43,7 +43,7 @@ impl SecretUrl {
     }
 
     /// Whether the text contains a password.
-    pub(crate) fn has_password(&self) -> bool {
+    pub fn has_password(&self) -> bool {
         !passwords(&self.0).is_empty()
     }
 }

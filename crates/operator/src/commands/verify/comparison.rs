@@ -13,6 +13,7 @@ use super::examination::{Case, Examiner};
 use super::expected::{Candidate, Subscription};
 use super::inbox::{Inbox, Traces};
 use super::outcome::{LeftOut, Outcome, Shown};
+use super::subject::Subject;
 use super::verdict::{Absent, Evidence, Record, Verdict, judge};
 use crate::cli::Verify;
 use crate::commands::selection::WantedIds;
@@ -23,6 +24,7 @@ const GRACE_POLL: Duration = Duration::from_millis(250);
 pub(super) struct Comparison<'a> {
     config: &'a Config,
     args: &'a Verify,
+    subject: &'a Subject<'a>,
     scan: &'a Scan<'a>,
     inbox: &'a Inbox<'a>,
     subscription: Subscription<'a>,
@@ -40,6 +42,7 @@ impl<'a> Comparison<'a> {
         admin: &'a Admin,
         config: &'a Config,
         args: &'a Verify,
+        subject: &'a Subject<'a>,
         scan: &'a Scan<'a>,
         inbox: &'a Inbox<'a>,
         grace: Duration,
@@ -47,9 +50,10 @@ impl<'a> Comparison<'a> {
         Ok(Self {
             config,
             args,
+            subject,
             scan,
             inbox,
-            subscription: Subscription::new(config, args),
+            subscription: Subscription::new(config, subject, &args.filter.types),
             examiner: Examiner::new(admin, config, scan),
             skew_us: inbox.lookup.clock_skew_us(admin).await?,
             grace_until: Instant::now() + grace,
@@ -82,7 +86,7 @@ impl<'a> Comparison<'a> {
         if absent.is_empty() { Ok(()) } else { self.add_absent(page, absent).await }
     }
 
-    /// Counts the events that the options leave out, and looks for one that the consumer has received nevertheless.
+    /// Looks for an event that the consumer has received, although the options leave it out.
     async fn add_rejected(&mut self, rejected: &[Candidate]) -> anyhow::Result<()> {
         if self.outcome.left_out.is_none() {
             let traces = self.traces(rejected).await?;
@@ -96,9 +100,6 @@ impl<'a> Comparison<'a> {
                     event_type: candidate.row.event_type.clone(),
                     route: message.rejected_route.clone(),
                 });
-        }
-        for candidate in rejected {
-            self.outcome.count(candidate, Verdict::Unexpected, self.args);
         }
         Ok(())
     }
@@ -141,13 +142,11 @@ impl<'a> Comparison<'a> {
     }
 
     fn add_missing(&mut self, table: usize, Case { candidate, event, .. }: Case) {
-        let aggregate = (event.aggregate_type.as_deref(), event.aggregate_id.as_deref());
-        let aggregate = self.config.outbox.ordered.then_some(aggregate);
         let other_exchange = self.subscription.other_exchange(&event.routes);
-        let is_apart = other_exchange.is_some() && self.args.replay_queue().is_some();
-        self.outcome.missing.add(table, &candidate, aggregate, event.is_filtered, is_apart);
+        let is_apart = other_exchange.is_some() && self.subject.replay_queue().is_some();
+        self.outcome.missing.add(table, &candidate, is_apart);
         self.outcome.note_exchange(other_exchange);
-        self.outcome.shown.push(Shown { event, table, id: candidate.row.id.unwrap_or_default(), is_apart });
+        self.outcome.shown.push(Shown { event, id: candidate.row.id.unwrap_or_default() });
     }
 
     async fn traces(&self, candidates: &[Candidate]) -> anyhow::Result<Traces> {

@@ -9,11 +9,13 @@ use crate::commands::inbox::quoted_list;
 
 /// What a comparison has observed.
 #[derive(Default)]
+#[expect(clippy::struct_excessive_bools, reason = "independent observations")]
 pub(super) struct Doubts {
     /// The message id of an expected event may not be unique among senders.
     has_plain_ids: bool,
     /// `--bind`, `--exchange` or `--type` has rejected a row.
     has_rejected: bool,
+    has_wanted: bool,
     /// A page of a table without a key had fewer rows than when the scan began.
     pub(super) has_moved_rows: bool,
 }
@@ -24,6 +26,7 @@ impl Doubts {
             row.id.as_deref().is_some_and(is_uuid) || expected.messages.iter().all(|it| is_uuid(&it.id));
         self.has_plain_ids |= expected.is_wanted && !is_unique;
         self.has_rejected |= !expected.is_wanted;
+        self.has_wanted |= expected.is_wanted;
     }
 
     /// `sources` are those under which the ids were looked up. `received` is the id of a message that the consumer has received,
@@ -38,21 +41,19 @@ impl Doubts {
         if sources.len() > 1 && self.has_plain_ids {
             doubts.push(format!(
                 "the consumer has several sources and the ids are not UUIDs, so another sender's message can count as \
-                 handled; give --source with one of {}",
+                 handled; give its section a source, or give --source with one of {}",
                 quoted_list(sources)
             ));
         }
-        // A consumer may just have had no event of some kind, so a pattern that matches nothing is no reason by itself.
+        // A consumer may just have had no event of some kind, so one pattern that matches nothing is no reason by itself.
+        let expects_nothing = self.has_rejected && !self.has_wanted && subscription.has_options();
+        let is_suspect = received.is_some() || expects_nothing;
         let although = received.map_or_else(String::new, |id| {
             format!(", although the consumer has received the message {id:?}, which the options leave out")
         });
         let is_garbled = |text: &str| self.has_rejected && text.contains([',', '\'', '"', ' ']);
         let unmatched = |values: &[&str]| -> BTreeSet<String> {
-            values
-                .iter()
-                .filter(|it| received.is_some() || is_garbled(it))
-                .map(|it| (*it).to_owned())
-                .collect()
+            values.iter().filter(|it| is_suspect || is_garbled(it)).map(|it| (*it).to_owned()).collect()
         };
         let (patterns, types) =
             (unmatched(&subscription.unmatched_patterns), unmatched(&subscription.unmatched_types));
@@ -69,11 +70,18 @@ impl Doubts {
                 quoted_list(&types)
             ));
         }
-        if let Some(exchange) = subscription.unmatched_exchange.filter(|_| received.is_some()) {
+        if let Some(exchange) = subscription.unmatched_exchange.filter(|_| is_suspect) {
             doubts.push(format!(
                 "no selected row matches --exchange {exchange:?}{although}; give the exchange to which the relay publishes \
-                 the consumer's events"
+                 the consumer's events, even if the queue gets them through another one"
             ));
+        }
+        if expects_nothing {
+            doubts.push(
+                "the options leave out every selected row, so a loss could not be noticed; correct them, select a longer \
+                 period, or describe the consumer in a [[consumer]] section"
+                    .to_owned(),
+            );
         }
         if self.has_moved_rows {
             doubts.push(

@@ -1,11 +1,10 @@
 //! Decides which messages of an outbox row a consumer should get.
 
-use postrider_relay::{EventRow, MappingSettings, Message, Position};
-use postrider_service::config::{Config, build};
-use postrider_service::http_client::queue_finder::matches_topic;
+use postrider_relay::{EventRow, MappingSettings, Message, Position, matches_topic};
+use postrider_service::config::{Config, Consumer, build};
 use sha2::{Digest as _, Sha256};
 
-use crate::cli::Verify;
+use super::subject::Subject;
 use crate::commands::find::queues::Route;
 use crate::commands::route;
 use crate::commands::selection::RowMapper;
@@ -15,6 +14,8 @@ use crate::queries::events::OutboxRow;
 /// Maps rows as the relay does, and applies `--bind` and `--exchange`. It ignores `outbox.only`, because a row can have changed
 /// since it was sent.
 pub(super) struct Subscription<'a> {
+    config: &'a Config,
+    section: Option<&'a Consumer>,
     mapper: RowMapper,
     patterns: &'a [String],
     /// The value of `--exchange`.
@@ -62,20 +63,28 @@ pub(super) struct ExpectedMessage {
 }
 
 impl<'a> Subscription<'a> {
-    pub(super) fn new(config: &'a Config, args: &'a Verify) -> Self {
-        let types = &args.filter.types[..];
-        let (exchange, configured) = (args.exchange.as_deref(), config.rabbitmq.exchange.constant());
+    pub(super) fn new(config: &'a Config, subject: &Subject<'a>, types: &'a [String]) -> Self {
+        let (exchange, configured) = (subject.exchange, config.rabbitmq.exchange.constant());
+        let is_typed = subject.section.is_none();
         Self {
+            config,
+            section: subject.section,
             mapper: RowMapper::new(MappingSettings { only: Vec::new(), ..build::mapping(config) }),
-            patterns: &args.bind,
-            exchange,
+            patterns: subject.bind,
+            exchange: exchange.filter(|_| is_typed),
             bound_exchange: exchange.or(configured),
             types,
-            unmatched_patterns: args.bind.iter().map(String::as_str).collect(),
+            unmatched_patterns: subject.bind.iter().filter(|_| is_typed).map(String::as_str).collect(),
             unmatched_types: types.iter().map(String::as_str).collect(),
             // The configured exchange cannot be mistyped.
-            unmatched_exchange: exchange.filter(|_| exchange != configured),
+            unmatched_exchange: exchange.filter(|_| is_typed && exchange != configured),
         }
+    }
+
+    /// Whether an option can reject a row. A section does not count, because its consumer may be owed nothing.
+    pub(super) fn has_options(&self) -> bool {
+        self.section.is_none()
+            && (!self.patterns.is_empty() || self.exchange.is_some() || !self.types.is_empty())
     }
 
     pub(super) fn has_route(&self, route: &Route) -> bool {
@@ -84,6 +93,9 @@ impl<'a> Subscription<'a> {
 
     /// A value that the row does not give matches.
     fn matches(&self, exchange: Option<&str>, routing_key: Option<&str>) -> bool {
+        if let (Some(section), Some(exchange), Some(key)) = (self.section, exchange, routing_key) {
+            return section.receives(self.config, exchange, key);
+        }
         let is_bound =
             |key| self.patterns.is_empty() || self.patterns.iter().any(|pattern| matches_topic(pattern, key));
         exchange.zip(self.exchange).is_none_or(|(own, given)| own == given)
@@ -143,8 +155,8 @@ impl<'a> Subscription<'a> {
                     rejected_route: None,
                 }));
                 expected.has_extra_route |= at > 0;
-                expected.lacks_route |=
-                    routing_key.is_none() || exchange.is_none() && self.exchange.is_some();
+                expected.lacks_route |= routing_key.is_none()
+                    || exchange.is_none() && (self.exchange.is_some() || self.section.is_some());
                 expected.has_sequence_number |= result.is_ok_and(has_sequence_number);
             } else {
                 expected.has_other_messages = first.is_ok();

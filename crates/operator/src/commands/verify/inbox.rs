@@ -7,7 +7,7 @@ use postrider_postgres::{Admin, Error, Server, preflight};
 use postrider_service::config::ConfigError;
 
 use super::doubts::{is_uuid, refusal};
-use crate::cli::Verify;
+use super::subject::Subject;
 use crate::commands::inbox::{quoted_list, unknown_consumer};
 use crate::commands::report_wait;
 use crate::queries::{self, InboxLookup, InboxSources, InboxState, InboxTrace};
@@ -35,29 +35,32 @@ pub(super) async fn connect(url: &str) -> anyhow::Result<Admin> {
 }
 
 impl<'a> Inbox<'a> {
-    pub(super) async fn open(admin: &'a Admin, args: &'a Verify) -> anyhow::Result<Self> {
+    pub(super) async fn open(admin: &'a Admin, subject: &Subject<'a>) -> anyhow::Result<Self> {
         if !preflight::has_inbox(admin).await? {
-            return Err(
-                refusal("the database has no inbox; give the consumer's database with --inbox-url").into()
-            );
+            let fix = match subject.section {
+                Some(_) => "check inbox in the consumer's section, and run postrider consumers apply",
+                None => "give the consumer's database with --inbox-url",
+            };
+            return Err(refusal(&format!("the database has no inbox; {fix}")).into());
         }
-        let InboxSources { received, only_remembered } =
-            queries::inbox_sources(admin, &args.consumer).await?;
+        let InboxSources { received, only_remembered } = queries::inbox_sources(admin, subject.name).await?;
         let mut own: Vec<_> = received.into_keys().collect();
         let mut strays: Vec<_> = only_remembered.into_iter().collect();
         if own.is_empty() {
             // All of the consumer's events may have been lost and given up.
             own.append(&mut strays);
         }
-        match &args.source {
-            _ if own.is_empty() => {
-                let unknown = unknown_consumer(admin, &args.consumer).await?;
+        // A described consumer may not have received anything yet. Whatever it is owed is then missing.
+        let is_typed = subject.section.is_none();
+        match &subject.source.map(str::to_owned) {
+            _ if is_typed && own.is_empty() => {
+                let unknown = unknown_consumer(admin, subject.name).await?;
                 let why = format!(
                     "{unknown}; check --consumer and --inbox-url. If both are right, it has not received any event yet"
                 );
                 return Err(refusal(&why).into());
             }
-            Some(source) if !own.contains(source) && !strays.contains(source) => {
+            Some(source) if is_typed && !own.contains(source) && !strays.contains(source) => {
                 let why = format!(
                     "the consumer has no message from the source {source:?}, only from {}; check --source. If it is right, \
                      the consumer has not received any event of that sender yet",
@@ -68,7 +71,7 @@ impl<'a> Inbox<'a> {
             Some(source) => (own, strays) = (vec![source.clone()], Vec::new()),
             None => {}
         }
-        let open = |sources| InboxLookup::open(admin, &args.consumer, sources);
+        let open = |sources| InboxLookup::open(admin, subject.name, sources);
         let strays = if strays.is_empty() { None } else { Some(open(strays).await?) };
         Ok(Self { lookup: open(own).await?, strays })
     }

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use serde::Serialize;
 
 use super::expected::Candidate;
-use super::fix::Missing;
+use super::missing::Missing;
 use super::reason::{Counts, Reason};
 use super::verdict::Verdict;
 use crate::cli::Verify;
@@ -49,12 +49,8 @@ pub(super) struct Unproven {
 /// A missing event that the report shows.
 pub(super) struct Shown {
     pub(super) event: Event,
-    /// The number of its table.
-    pub(super) table: usize,
     /// Its value for `--id`.
     pub(super) id: String,
-    /// It is one of [`Missing::apart`].
-    pub(super) is_apart: bool,
 }
 
 /// A message that the consumer has received, although the options leave it out.
@@ -66,18 +62,16 @@ pub(super) struct LeftOut {
 }
 
 impl Outcome {
-    /// Counts an event, unless it is missing. The fix needs more facts about such an event, so the caller adds it to
+    /// Counts an event, unless it is missing. The repair needs more facts about such an event, so the caller adds it to
     /// [`Self::missing`].
     pub(super) fn count(&mut self, Candidate { row, expected }: &Candidate, verdict: Verdict, args: &Verify) {
         let (counts, reason) = match verdict {
             Verdict::Handled => return self.handled += 1,
-            Verdict::Missing => return,
-            Verdict::Unexpected => return self.missing.avoid(row),
+            Verdict::Missing | Verdict::Unexpected => return,
             Verdict::Waiting(reason) | Verdict::Unconfirmed(reason) => (&mut self.waiting, reason),
             Verdict::Unknown(reason) => (&mut self.unknown, reason),
         };
         counts.add(reason);
-        self.missing.avoid(row);
         if !verdict.is_accounted_for() {
             self.unproven.add(reason);
             if self.unproven_events.len() < args.limit as usize {

@@ -3,13 +3,15 @@
 use indicatif::HumanCount;
 use postrider_rabbitmq::QueueLength;
 use postrider_relay::{ShellCommand, rfc3339_us};
-use postrider_service::config::Loaded;
+use postrider_service::config::{Loaded, SecretUrl};
 use postrider_service::output::table::{Table, count, escape, escape_or_dash};
 use serde::Serialize;
 
-use super::fix::{IDS_MAX, for_table};
+use super::missing::Part;
 use super::outcome::{LeftOut, Outcome, Shown, Unproven};
 use super::reason::Reason;
+use super::repair::Repair;
+use super::subject::Subject;
 use crate::cli::Verify;
 use crate::commands::find::{self, Event};
 use crate::commands::inbox::quoted_list;
@@ -18,14 +20,17 @@ use crate::queries::{InboxLookup, Scan};
 /// The output of `--json`.
 #[derive(Serialize)]
 pub(super) struct Report {
+    consumer: String,
     handled: u64,
     waiting: u64,
     missing: u64,
     unknown: u64,
     /// The latest missing events.
     pub(super) events: Vec<Event>,
-    /// The commands that send all missing events.
+    /// The command that sends all missing events, unless there are none or it has just run.
     next_steps: Vec<String>,
+    /// The number of events that `--repair` has asked the relay to send.
+    replayed: Option<u64>,
     /// Null without `--queue`, or if the broker has not reported the queue's length.
     queue: Option<Queue>,
     since: Option<String>,
@@ -39,12 +44,8 @@ pub(super) struct Report {
     pruned_until: Option<String>,
     #[serde(skip)]
     outcome: Outcome,
-    /// The commands do not send all missing events.
     #[serde(skip)]
-    is_partial: bool,
-    /// The replay goes to the consumer's queue, whatever its bindings.
-    #[serde(skip)]
-    is_direct: bool,
+    repair_problems: Vec<String>,
 }
 
 #[derive(Serialize)]
@@ -55,58 +56,50 @@ struct Queue {
 
 impl Report {
     /// `period` has the times of `--since` and `--until`.
-    pub(super) async fn new(
+    pub(super) fn new(
         mut outcome: Outcome,
-        loaded: &Loaded,
-        args: &Verify,
-        scan: &Scan<'_>,
-        length: Option<QueueLength>,
+        subject: &Subject<'_>,
+        length: Option<&QueueLength>,
         (since, until): (Option<String>, Option<String>),
-    ) -> anyhow::Result<Self> {
-        let needs = outcome.missing.needs;
-        let queue = args.replay_queue().filter(|_| !needs.has_extra_route);
-        let mut base = loaded.options.add_to(ShellCommand::new("postrider replay"));
-        if args.filter.table.is_some() {
-            base = for_table(&base, scan, 0);
-        }
-        let replay = match (queue, length.as_ref().and_then(|length| length.hash_exchange.as_ref())) {
-            (Some(_), Some(exchange)) => base.clone().option("--exchange", exchange),
-            (Some(queue), None) => base.clone().option("--queue", queue),
-            (None, _) => base.clone(),
-        };
-        let [replay, replay_apart] =
-            [replay, base].map(|it| if needs.is_filtered { it.flags("--include-filtered") } else { it });
-        let fix = outcome.missing.main.fix(scan, &replay).await?;
-        let fix_apart = outcome.missing.apart.fix(scan, &replay_apart).await?;
-        let with_step = |Shown { mut event, table, id, is_apart }| {
-            let (replay, fix) = if is_apart { (&replay_apart, &fix_apart) } else { (&replay, &fix) };
-            let replay = if fix.names_tables { for_table(replay, scan, table) } else { replay.clone() };
-            event.next_step = Some(replay.option("--id", &id).to_string());
-            event
-        };
-        let events = outcome.shown.drain(..).map(with_step).collect();
-        Ok(Self {
+        repair: Option<Repair>,
+    ) -> Self {
+        Self {
+            consumer: subject.name.to_owned(),
             handled: outcome.handled,
             waiting: outcome.waiting.total(),
-            missing: outcome.missing.len(),
+            missing: outcome.missing.events,
             unknown: outcome.unknown.total(),
-            events,
-            is_partial: fix.is_partial || fix_apart.is_partial,
-            next_steps: fix.commands.into_iter().chain(fix_apart.commands).collect(),
+            events: Vec::new(),
+            next_steps: Vec::new(),
+            replayed: repair.as_ref().map(|repair| repair.events),
             queue: length.map(|length| Queue { messages: length.messages, parked: length.parked }),
-            since,
+            since: since.or_else(|| subject.since.clone()),
             until,
             unproven: outcome.unproven.total(),
             unproven_events: std::mem::take(&mut outcome.unproven_events),
             absent_ids: std::mem::take(&mut outcome.absent_ids),
             pruned_until: outcome.pruned_until.take(),
             outcome,
-            is_direct: queue.is_some(),
-        })
+            repair_problems: repair.unwrap_or_default().problems,
+        }
+    }
+
+    /// Adds the missing events, and the commands that send them. `ids` are the values of `--id`, which `repair` lacks.
+    pub(super) fn add_steps(&mut self, repair: &ShellCommand, ids: &[String]) {
+        let with_step = |Shown { mut event, id }| {
+            event.next_step = Some(repair.clone().option("--id", &id).to_string());
+            event
+        };
+        self.events = self.outcome.shown.drain(..).map(with_step).collect();
+        if self.missing > 0 && self.replayed.is_none() {
+            let command = ids.iter().fold(repair.clone(), |command, id| command.option("--id", id));
+            self.next_steps.push(command.to_string());
+        }
     }
 
     pub(super) fn passes(&self) -> bool {
-        self.missing == 0 && self.unproven().is_none()
+        let is_repaired = self.replayed.is_some() && self.repair_problems.is_empty();
+        (self.missing == 0 || is_repaired) && self.unproven().is_none()
     }
 
     /// The last line of the output, which says what the comparison has not proved.
@@ -128,7 +121,7 @@ impl Report {
 
     pub(super) fn page(&self) -> String {
         let second = |time_us| rfc3339_us(time_us).and_then(|time| Some(time.get(..19)?.to_owned() + "Z"));
-        let period = self.outcome.missing.times();
+        let period = self.outcome.missing.times;
         let period = period
             .and_then(|(first, last)| Some(format!("between {} and {}", second(first)?, second(last)?)));
         let mut lines = vec![
@@ -157,23 +150,36 @@ impl Report {
             page.extend([gap, &Table::new(&["id", "message id", "unproven"]).render(&rows), "\n"]);
         }
         page.extend(self.next_steps.iter().map(|step| format!("next: {}\n", escape(step))));
+        if let Some(events) = self.replayed.filter(|events| *events > 0 && self.repair_problems.is_empty()) {
+            page += &format!(
+                "replayed {}; repeat verify when the consumer has caught up\n",
+                count(events, "event")
+            );
+        }
         page
     }
 
-    /// What an operator needs to know in order to judge the result, or before running its commands.
+    pub(super) fn password_remark(&self, loaded: &Loaded, args: &Verify) -> Option<String> {
+        let in_url = args.inbox_url.as_ref().is_some_and(|url| SecretUrl::new(url).has_password());
+        (!self.next_steps.is_empty() && (in_url || loaded.options.has_password()))
+            .then(|| "the printed command hides the password that you gave; put it back".to_owned())
+    }
+
+    /// What an operator needs to know in order to judge the result, or before a repair. `is_direct` says that a repair goes to the
+    /// consumer's queue, whatever its bindings.
     pub(super) fn remarks(
         &self,
-        loaded: &Loaded,
-        args: &Verify,
+        subject: &Subject<'_>,
         scan: &Scan<'_>,
         inbox: &InboxLookup<'_>,
+        is_direct: bool,
     ) -> Vec<String> {
         let (mut remarks, unknown) = (Vec::new(), &self.outcome.unknown);
         let mut add = |applies: bool, remark: &str| remarks.extend(applies.then(|| remark.to_owned()));
         let has_any = |reasons: &[Reason]| reasons.iter().any(|reason| unknown.of(*reason) > 0);
         add(
             self.handled + self.waiting + self.missing + self.unknown == 0,
-            "the outbox has no event that matches the filters and --bind, so nothing was compared",
+            "the outbox has no event for this consumer within the filters, so nothing was compared",
         );
         add(
             has_any(&[Reason::PossiblyPruned, Reason::ProbablyLost, Reason::ProbablyLostTimer])
@@ -191,7 +197,7 @@ impl Report {
              with --type or --bind, or let the relay mark the rows that it sends",
         );
         if let Some(left_out) = &self.outcome.left_out {
-            add(true, &describe_left_out(left_out));
+            add(true, &describe_left_out(left_out, subject));
         }
         if self.missing == 0 {
             return remarks;
@@ -199,9 +205,8 @@ impl Report {
         add(
             self.missing > self.events.len() as u64,
             &format!(
-                "showing only the last {}{}",
-                count(self.events.len() as u64, "missing event"),
-                if self.is_partial { "" } else { "; the replay sends all" }
+                "showing only the last {}; a repair sends all",
+                count(self.events.len() as u64, "missing event")
             ),
         );
         add(
@@ -214,31 +219,24 @@ impl Report {
              may not be missing",
         );
         add(
-            self.outcome.missing.needs.has_sequence_number,
+            self.outcome.missing.has_sequence_number,
             "a consumer that checks sequence numbers skips an event as stale once its aggregate is past it; such an event \
              stays missing after a replay, until you accept its loss with postrider inbox discard --remember",
         );
         add(
-            !self.is_direct,
+            !is_direct,
             "the replay takes the events' own routes, so check the bindings of the consumer's queue first",
         );
-        add(!self.outcome.other_exchanges.is_empty(), &self.describe_other_exchanges());
+        add(!self.outcome.other_exchanges.is_empty(), &self.describe_other_exchanges(subject));
         add(
-            args.queue.is_some() && args.bind.is_empty(),
+            subject.queue.is_some() && subject.bind.is_empty(),
             "without --bind, the events of other consumers count as missing too; give the queue's patterns with --bind, \
              or --bind '#' for all events, to replay only to this queue",
         );
         add(
-            self.is_partial,
-            &format!(
-                "the commands send only the first {} missing events; when the consumer has handled them, repeat verify \
-                 for the others",
-                HumanCount(IDS_MAX as u64)
-            ),
-        );
-        add(
-            loaded.options.has_password(),
-            "the commands hide the password that you gave with --set; put it back",
+            subject.since.is_some() && scan.table_without_times().is_some() && !scan.has_commit_times(),
+            "a table has no event time and track_commit_timestamp is off, so its rows from before the consumer's start count \
+             as missing too",
         );
         add(
             !scan.gaps().is_empty(),
@@ -248,29 +246,40 @@ impl Report {
             Some(problem) => add(true, &format!("the replay needs a relay, which cannot run: {problem}")),
             None => add(!scan.is_active(), "the replay needs a relay, and none is running"),
         }
+        remarks.extend(self.repair_problems.iter().cloned());
         remarks
     }
 
-    fn describe_other_exchanges(&self) -> String {
+    fn describe_other_exchanges(&self, subject: &Subject<'_>) -> String {
         let names = quoted_list(&self.outcome.other_exchanges);
         let noun = if self.outcome.other_exchanges.len() == 1 { "exchange" } else { "exchanges" };
-        let replay = if self.outcome.missing.apart.len() > 0 {
+        let replay = if self.outcome.missing.has_any(Part::Apart) {
             ", so their replay takes their own routes instead of going to the queue"
         } else {
             ""
         };
+        let fix = match subject.section {
+            Some(_) => "check the bindings that lead from there to the consumer's exchange",
+            None => "give --exchange with the exchange to which its queue is bound",
+        };
         format!(
-            "there are missing events of the {noun} {names}, which may not be meant for this consumer{replay}; give \
-             --exchange with the exchange to which its queue is bound"
+            "there are missing events of the {noun} {names}, which may not be meant for this consumer{replay}; {fix}"
         )
     }
 }
 
-fn describe_left_out(LeftOut { message_id, event_type, route }: &LeftOut) -> String {
+fn describe_left_out(LeftOut { message_id, event_type, route }: &LeftOut, subject: &Subject<'_>) -> String {
     let facts: Vec<_> = event_type.iter().map(|name| format!("type {name:?}")).chain(route.clone()).collect();
     let facts = if facts.is_empty() { String::new() } else { format!(" ({})", facts.join(", ")) };
+    let (what, fix) = match subject.section {
+        Some(_) => ("its section or --type leaves", "compare the section with the queue's bindings"),
+        None => (
+            "the options leave",
+            "correct --bind, --exchange or --type unless another run of verify covers them",
+        ),
+    };
     format!(
-        "the consumer has received events that the options leave out, such as the message {message_id:?}{facts}; a loss \
-         of such events goes unnoticed, so correct --bind, --exchange or --type unless another run of verify covers them"
+        "the consumer has received events that {what} out, such as the message {message_id:?}{facts}; a loss of such events \
+         goes unnoticed, so {fix}"
     )
 }

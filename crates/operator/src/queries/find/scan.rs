@@ -15,7 +15,6 @@ use postrider_postgres::marking::skipped::{
 use postrider_postgres::outbox_table::{Column, Outbox};
 use postrider_postgres::preflight::coverage::full_xid;
 use postrider_postgres::quarantine::view::SCAN_TIMEOUT;
-use postrider_postgres::source::backfill::order;
 use postrider_postgres::sql::quote::{comma_list, text_array};
 use postrider_postgres::{
     Admin, Error, FatalProblem, Gap, Reason, RelayTarget, TableName, literal, preflight, source,
@@ -27,8 +26,9 @@ pub use self::selection::Selection;
 use self::selection::{Conditions, times};
 use super::{Evidence, FoundEvents, FoundRow, Outstanding, RowProof, WHAT, outstanding};
 use crate::queries::events::{
-    EventFilter, OutboxRow, read_rows, row_columns, searchable_outboxes, unix_us, with_select_grants,
+    OutboxRow, read_rows, row_columns, searchable_outboxes, unix_us, with_select_grants,
 };
+use crate::queries::replay::ReplayPlan;
 
 /// A page of this size makes the cost of planning and of the round trips negligible. Its payloads are not kept in memory.
 const PAGE_ROWS: i64 = 2000;
@@ -60,7 +60,7 @@ struct Table {
 /// The selected rows of one table between two keys, inclusive.
 #[derive(Debug)]
 pub struct Page {
-    /// The number of its table; see [`Scan::table_name`].
+    /// The number of its table, in the order of `outbox.table`.
     pub table: usize,
     first: Vec<String>,
     last: Vec<String>,
@@ -155,16 +155,6 @@ impl<'a> Scan<'a> {
         })
     }
 
-    /// The name of the table with this number.
-    pub fn table_name(&self, table: usize) -> &TableName {
-        &self.tables[table].outbox.name
-    }
-
-    /// Whether the outbox consists of more than one table.
-    pub(crate) fn has_several_tables(&self) -> bool {
-        self.tables.len() > 1
-    }
-
     /// Whether an update can move a row out of this page.
     pub(crate) fn is_keyless(&self, page: &Page) -> bool {
         self.tables[page.table].is_keyless
@@ -186,63 +176,27 @@ impl<'a> Scan<'a> {
         Ok(rows)
     }
 
-    /// Counts the rows that a replay with `filter` would select. Returns `None` if some of them are outside this scan.
-    pub(crate) async fn count_within(&self, filter: &EventFilter) -> Result<Option<u64>, Error> {
-        let mut rows = 0;
-        for table in &self.tables {
-            let statement = format!(
-                "select count(*), count(*) filter (where {}) from {} o where {}",
-                table.conditions.selected,
-                table.outbox.from(),
-                filter.condition(&table.outbox, &self.target.mapping)
-            );
-            let counts = &table.query(self.admin, &statement).await?[0];
-            if counts.get::<_, i64>(0) != counts.get::<_, i64>(1) {
-                return Ok(None);
-            }
-            rows += counts.get::<_, i64>(0).cast_unsigned();
-        }
-        Ok(Some(rows))
-    }
-
-    /// Visits the rows that match `filter`, or else the selected ones, in the order in which a replay sends them. `visit`
-    /// gets the number of the row's table and its [`ScannedRow::id`].
-    pub(crate) async fn in_sending_order(
+    /// Plans the replay of those selected rows that `is_wanted` accepts. It gets the number of the row's table and its
+    /// [`ScannedRow::id`].
+    pub(crate) async fn plan_replay(
         &self,
-        filter: Option<&EventFilter>,
-        mut visit: impl FnMut(usize, &str),
-    ) -> Result<(), Error> {
-        let outboxes: Vec<_> = self.tables.iter().map(|table| table.outbox.clone()).collect();
-        let condition = |outbox: &Outbox| match filter {
-            Some(filter) => filter.condition(outbox, &self.target.mapping),
-            None => self
-                .tables
+        is_wanted: impl Fn(usize, &str) -> bool,
+    ) -> Result<ReplayPlan, Error> {
+        let number = |outbox: &Outbox| {
+            self.tables
                 .iter()
-                .filter(|table| table.outbox.oid == outbox.oid)
-                .map(|table| &*table.conditions.selected)
-                .collect(),
+                .position(|table| table.outbox.oid == outbox.oid)
+                .expect("the plan has the scan's tables")
         };
-        let ids = outboxes.iter().enumerate().map(|(at, outbox)| {
-            format!(
-                "select e.number, {at}::oid as table_number, {} as id
-                 from e join {} o on o.tableoid = e.relation and o.ctid = e.place where e.outbox = {}",
-                selectable_id(outbox),
-                outbox.from(),
-                outbox.oid
-            )
-        });
-        let statement = format!(
-            "with e as materialized ({}) {} order by 1",
-            order::by_due_time(&outboxes, condition),
-            ids.collect::<Vec<_>>().join(" union all ")
-        );
-        source::create_helper_functions(self.admin, WHAT, &statement).await?;
-        let query = self.admin.client().for_each_row(&statement, &[], |row| {
-            if let Some(id) = row.get("id") {
-                visit(row.get::<_, u32>("table_number") as usize, id);
-            }
-        });
-        self.admin.with_timeout(WHAT, Operation::Operate, SCAN_TIMEOUT, query).await
+        let outboxes = self.tables.iter().map(|table| table.outbox.clone()).collect();
+        let condition = |outbox: &Outbox| self.tables[number(outbox)].conditions.selected.clone();
+        let mut plan = ReplayPlan::read(self.admin, outboxes, condition).await?;
+        let read = |outbox: &Outbox| Some(format!("{} as id", selectable_id(outbox)));
+        let is_unwanted = |outbox: &Outbox, _: usize, row: &Row| {
+            !row.get::<_, Option<&str>>("id").is_some_and(|id| is_wanted(number(outbox), id))
+        };
+        plan.remove_if(self.admin, WHAT, read, is_unwanted, &mut |_| {}).await?;
+        Ok(plan)
     }
 
     /// The pages of all tables.

@@ -1,5 +1,6 @@
 //! `postrider verify`, with the privileges of `find` and `inbox list`.
 
+mod described;
 mod slips;
 mod strict;
 
@@ -59,13 +60,17 @@ fn missing_ids(report: &Value) -> Vec<&str> {
     report["events"].as_array().into_iter().flatten().filter_map(|event| event["id"].as_str()).collect()
 }
 
-/// Runs the only printed command, and returns its arguments.
-async fn repair(program: &Program, report: &Value) -> Result<String> {
-    let steps: Vec<String> = serde_json::from_value(report["next_steps"].clone())?;
-    ensure!(steps.len() == 1, "{steps:?}");
-    let args = steps[0].trim_start_matches("postrider ");
-    expect(program, args, 0).await?;
-    Ok(args.to_owned())
+/// Runs the printed command, which must send every missing event. It fails if other events are unproven.
+async fn repair(program: &Program, report: &Value) -> Result<()> {
+    let [step]: [String; 1] = serde_json::from_value(report["next_steps"].clone())?;
+    let words = shlex::split(&step).context("split the command")?;
+    let output = program.output(&words[1..].iter().map(String::as_str).collect::<Vec<_>>()).await?;
+    ensure!(
+        output.stdout.contains(&format!("\nreplayed {} event", report["missing"]))
+            && output.code == Some(i32::from(report["unproven"] != 0)),
+        "{step}: {output}"
+    );
+    Ok(())
 }
 
 #[tokio::test]
@@ -105,7 +110,10 @@ async fn lose_events(source: Source) -> Result<()> {
         "{page}"
     );
     assert!(
-        page.contains(&format!("\nnext: postrider replay --queue {} --id {purged} ", env.queue.name())),
+        page.contains(&format!(
+            "\nnext: postrider verify --repair --consumer billing --queue {} ",
+            env.queue.name()
+        )),
         "{page}"
     );
     assert!(remarks.contains("still in the queue") && !remarks.contains("POSTRIDER_INBOX_URL"), "{remarks}");
@@ -246,10 +254,11 @@ async fn an_own_table_is_compared_by_the_ids_of_the_matching_route() -> Result<(
 
     let queue = format!("--queue {}", env.queue.name());
     let report = wait_counts(&operator, &format!("{queue} --bind main.*"), [1, 0, 1, 1]).await?;
-    assert_eq!(report["next_steps"], json!([format!("postrider replay {queue} --id 4")]));
+    repair(&operator, &report).await?;
+    assert_eq!((env.next_message().await?.message_id(), env.queue.depth().await?), ("main-4", 0));
     // A replay to one queue would send the main message.
     let report = wait_counts(&operator, &format!("{queue} --bind extra.#"), [1, 0, 1, 1]).await?;
-    assert_eq!(repair(&operator, &report).await?, "replay --id 2");
+    repair(&operator, &report).await?;
     consume(&env.queue, &inbox, &[&"main-2".to_owned(), &"extra-2".to_owned()]).await?;
     wait_counts(&operator, "--bind extra.#", [2, 0, 0, 1]).await?;
     relay.expect_drain().await?;
@@ -265,7 +274,7 @@ async fn an_own_table_is_compared_by_the_ids_of_the_matching_route() -> Result<(
 }
 
 #[tokio::test]
-async fn many_missing_events_of_a_partitioned_outbox_are_replayed_by_their_period() -> Result<()> {
+async fn many_missing_events_of_a_partitioned_outbox_are_replayed_in_order() -> Result<()> {
     const OUTBOX: &str = include_str!("../../../../../sql/outbox_partitioned.sql");
     let env = TestEnv::with_tables("verify period", OUTBOX, &[]).await?;
     let operator = operator(&env).await?;
@@ -273,7 +282,8 @@ async fn many_missing_events_of_a_partitioned_outbox_are_replayed_by_their_perio
     let mut relay = env.start_relay().await?;
     env.execute(
         "insert into postrider.outbox (aggregate_type, aggregate_id, event_type, payload, occurred_at)
-         select 'order', n, 'placed', '1', now() - interval '1 hour' + n * interval '1.000001 s' from generate_series(1, 2100) n",
+         select 'order', case when n % 35 = 0 then 'lost' else n::text end, 'placed', '1',
+           now() - interval '1 hour' + n * interval '1.000001 s' from generate_series(1, 2100) n",
     )
     .await?;
     env.wait_acknowledged().await?;
@@ -281,12 +291,16 @@ async fn many_missing_events_of_a_partitioned_outbox_are_replayed_by_their_perio
     inbox
         .batch_execute(
             "select postrider.inbox_claim('billing', id::text) from postrider.outbox
-             where aggregate_id::integer not between 101 and 160",
+             where aggregate_id <> 'lost'",
         )
         .await?;
     let report = wait_counts(&operator, "--since 1d --limit 1", [2040, 0, 60, 0]).await?;
-    assert_eq!((missing_ids(&report).len(), &report["events"][0]["aggregate_id"]), (1, &json!("160")));
-    assert!(repair(&operator, &report).await?.starts_with("replay --type placed --since 20"));
-    assert_eq!(env.queue.depth().await?, 60);
+    assert_eq!((missing_ids(&report).len(), &report["events"][0]["aggregate_id"]), (1, &json!("lost")));
+    repair(&operator, &report).await?;
+    let lost = "select string_agg(id::text, ' ' order by occurred_at) from postrider.outbox where aggregate_id = 'lost'";
+    for id in env.text(lost).await?.split(' ') {
+        assert_eq!(env.next_message().await?.message_id(), id);
+    }
+    env.expect_empty_queue().await?;
     relay.expect_drain().await
 }

@@ -20,6 +20,8 @@ pub struct Selection<'a> {
     /// Leaves out the rows whose event time is known not to be earlier.
     /// In a table without an event time, it leaves out what is committed after the scan has begun.
     pub(crate) default_until: Option<&'a str>,
+    /// Leaves out the rows that are known to have been written, and to have fallen due, before this time.
+    pub(crate) sent_since: Option<&'a str>,
 }
 
 /// SQL conditions on the row `o`.
@@ -66,6 +68,8 @@ impl Selection<'_> {
         let is_since =
             |since: &str| format!("greatest({latest}, {}) >= {}", outbox.recorded_time(), literal(since));
         terms.extend(self.filter.since.as_deref().map(is_since));
+        let sent = format!("greatest(coalesce({}, ({time})::timestamptz), {due})", outbox.recorded_time());
+        terms.extend(self.sent_since.map(|since| format!("({sent} >= {}) is not false", literal(since))));
         terms.extend(self.filter.until.as_deref().map(is_before));
         let others = terms.join(" and ");
         let Some(is_settled) = default_until.map(is_before) else {

@@ -1,7 +1,6 @@
-//! An operator's mistakes that `verify` must point out or survive, and the commands that its manual prints.
+//! An operator's mistakes that `verify` must point out or survive.
 
 use anyhow::{Context as _, Result, ensure};
-use serde_json::json;
 use testenv::consumer::{Queue, QueueKind};
 use testenv::{Source, eventually};
 
@@ -10,14 +9,6 @@ use super::{consume, inbox, missing_ids, repair, wait_counts};
 use crate::support::{BINARY, LIMIT, Section, TestEnv, expect};
 
 const VERIFY: &str = "verify --consumer billing";
-
-/// The words of the first command in a section of `verify.md` that begins with `program`.
-fn manual_command(heading: &str, program: &str) -> Result<Vec<String>> {
-    let section = Section::find("verify.md", heading)?;
-    let mut lines = section.code_blocks("sh")?.into_iter().flat_map(str::lines);
-    let line = lines.find(|line| line.starts_with(program)).context("find the command in the manual")?;
-    shlex::split(line).context("split the command")
-}
 
 #[tokio::test]
 async fn options_that_leave_out_received_events_or_all_events_are_pointed_out() -> Result<()> {
@@ -51,6 +42,26 @@ async fn options_that_leave_out_received_events_or_all_events_are_pointed_out() 
 }
 
 #[tokio::test]
+async fn options_that_leave_out_every_row_are_refused_although_the_inbox_has_none_of_the_events() -> Result<()>
+{
+    let env = TestEnv::new("verify nothing").await?;
+    let (operator, inbox) = (operator(&env).await?, inbox(&env, &env.scope).await?);
+    inbox.batch_execute("select postrider.inbox_claim('billing', 'earlier')").await?;
+    emit(&env, "1", "placed", "").await?;
+    emit(&env, "1", "paid", "").await?;
+    for (options, why) in [
+        ("--bind order.* --exchange downstream", "even if the queue gets them through another one"),
+        ("--bind ordr.*", "no selected row matches --bind"),
+        ("--type payd", "no selected row matches --type"),
+        ("--bind order.placed --type paid", "leave out every selected row"),
+    ] {
+        let (_, refusal) = expect(&operator, &format!("{VERIFY} --until now {options}"), 2).await?;
+        assert!(refusal.contains(why), "{options}: {refusal}");
+    }
+    Ok(())
+}
+
+#[tokio::test]
 async fn the_fix_keeps_an_event_of_another_exchange_out_of_the_queue() -> Result<()> {
     let env = TestEnv::new("verify exchange").await?;
     let (operator, inbox) = (operator(&env).await?, inbox(&env, &env.scope).await?);
@@ -66,13 +77,8 @@ async fn the_fix_keeps_an_event_of_another_exchange_out_of_the_queue() -> Result
     let (queue, own) = (format!("--queue {}", env.queue.name()), env.name());
     let args = format!("{queue} --bind # --until now");
     let report = wait_counts(&operator, &args, [1, 0, 2, 0]).await?;
-    let steps = [format!("replay {queue} --id {lost}"), format!("replay --id {other}")];
-    let printed = steps.each_ref().map(|step| format!("postrider {step}"));
-    assert_eq!(report["next_steps"], json!(printed));
-    assert_eq!(report["events"][1]["next_step"], printed[1]);
-    for step in &steps {
-        expect(&operator, step, 0).await?;
-    }
+    repair(&operator, &report).await?;
+    assert_eq!(audit.depth().await?, 2);
     consume(&env.queue, &inbox, &[&lost]).await?;
     let (_, remarks) = expect(&operator, &format!("{VERIFY} {args}"), 1).await?;
     assert!(remarks.contains(&format!("missing events of the exchange {name:?}")), "{remarks}");
@@ -82,7 +88,9 @@ async fn the_fix_keeps_an_event_of_another_exchange_out_of_the_queue() -> Result
     assert!(refusal.contains("no selected row matches --exchange \"mistyped\""), "{refusal}");
     let args = format!("--queue {name} --bind # --exchange {name} --until now");
     let report = wait_counts(&operator, &args, [0, 0, 1, 0]).await?;
-    assert_eq!(report["next_steps"], json!([format!("postrider replay --queue {name} --id {other}")]));
+    audit.unbind(&name, "#").await?;
+    repair(&operator, &report).await?;
+    assert_eq!(audit.depth().await?, 3);
     relay.expect_drain().await?;
     audit.delete().await
 }
@@ -150,7 +158,7 @@ async fn a_mistyped_record_is_pointed_out_and_does_not_stop_the_job() -> Result<
 }
 
 #[tokio::test]
-async fn the_nightly_job_allows_for_local_times() -> Result<()> {
+async fn an_earlier_until_allows_for_local_times() -> Result<()> {
     let env =
         TestEnv::with_tables("verify nightly", LOCAL_TIMES, &[("outbox.table", "public.events")]).await?;
     expect(&env.admin, "init --inbox", 0).await?;
@@ -158,9 +166,7 @@ async fn the_nightly_job_allows_for_local_times() -> Result<()> {
     env.execute("insert into events values ('1'), ('2'); select postrider.inbox_claim('billing', '1')")
         .await?;
     env.wait_acknowledged().await?;
-    let words = manual_command("A nightly check", "postrider verify")?;
-    let job = words[1..].iter().map(String::as_str).take_while(|word| *word != "--inbox-url");
-    let job = job.collect::<Vec<_>>().join(" ");
+    let job = format!("{VERIFY} --until 1d");
 
     // The second event is still in the queue, and seems to be eight hours old.
     wait_counts(&env.admin, "", [1, 0, 1, 0]).await?;
@@ -179,7 +185,10 @@ async fn the_manuals_permission_covers_repairs_partitions_and_the_canary() -> Re
     let mut env =
         TestEnv::connect(testenv::TestEnv::with_source(scope.clone(), BINARY, Source::Wal).await?).await?;
     let (user, url) = (scope.named("user"), scope.amqp_url());
-    let words = manual_command("Repairing a loss", "rabbitmqctl set_permissions")?;
+    let section = Section::find("security.md", "Broker permissions")?;
+    let command =
+        section.code_blocks("sh")?.into_iter().find(|block| block.starts_with("rabbitmqctl set_permissions"));
+    let words = command.and_then(shlex::split).context("find the command in the manual")?;
     let patterns = words.last_chunk::<3>().context("find the three patterns")?;
     scope.ctl().add_user(&user, "br0ker-secret").await?;
     scope.ctl().set_permissions(scope.vhost(), &user, patterns.each_ref().map(String::as_str)).await?;

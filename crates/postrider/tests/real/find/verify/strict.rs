@@ -136,10 +136,14 @@ async fn imported_failed_and_mistyped_events_do_not_pass_until_their_loss_is_acc
     let report =
         wait_report(&operator, &format!("{NOW} {options} --queue {}", env.queue.name()), 1, &["failed"])
             .await?;
-    assert_eq!(
-        report["next_steps"],
-        json!([format!("postrider replay --set 'prune.every_s=77' --id {imported}")])
+    assert!(
+        report["next_steps"][0].as_str().is_some_and(|step| step.contains("--set 'prune.every_s=77'")),
+        "{report}"
     );
+    let (_, remarks) =
+        expect(&operator, &format!("verify --consumer billing {NOW} --queue absent --repair"), 1).await?;
+    assert!(remarks.contains("takes the events' own routes"), "{remarks}");
+    env.wait_message(&imported).await?;
 
     let remember = |id: &str| format!("inbox discard --consumer billing --remember --id {id}");
     expect(&operator, &remember(&imported), 2).await?;
@@ -253,12 +257,7 @@ async fn the_fix_sends_only_the_missing_rows_of_tables_that_share_their_ids() ->
         .await?;
 
     let report = wait_counts(&env.admin, "--until now", [179, 0, 61, 0]).await?;
-    let steps: Vec<String> = serde_json::from_value(report["next_steps"].clone())?;
-    assert_eq!(steps.len(), 2, "{steps:?}");
-    for step in steps {
-        let words = shlex::split(&step).context("split the command")?;
-        env.admin.expect(&words[1..].iter().map(String::as_str).collect::<Vec<_>>()).await?;
-    }
+    repair(&env.admin, &report).await?;
     let mut received = Vec::new();
     while let Some(message) = env.queue.take().await? {
         assert_eq!(message.routing_key, format!("{}.placed", &message.message_id()[..1]));
