@@ -177,7 +177,13 @@ impl Scenario<'_> {
             Step::Prune => drop(admin.expect(&["prune", "--older-than", "0s", "--yes"]).await?),
             Step::Recover => {
                 self.stop_relay().await?;
-                admin.expect(&["recover"]).await?;
+                // A table that was dropped may have had unsent rows. The oracle still requires every event.
+                let output = admin.output(&["recover"]).await?;
+                if output.stderr.contains("events may be lost") {
+                    admin.expect(&["recover", "--dismiss", "--yes"]).await?;
+                } else {
+                    ensure!(output.code == Some(0), "recover: {output}");
+                }
             }
         }
         Ok(())

@@ -115,8 +115,10 @@ async fn advise_own_login(admin: &Admin, mut error: Error) -> Error {
         && let Ok(names) = RoleNames::read(&second).await
         && names.apply(RELAY) != RELAY
     {
-        problem.why =
-            format!("{RELAY} belongs to another database; log in as {} instead", names.apply(RELAY));
+        problem.why = format!(
+            "{RELAY} belongs to another database; log in as {} instead, which postrider init --roles creates",
+            names.apply(RELAY)
+        );
         problem.cure.clear();
     }
     error

@@ -240,8 +240,10 @@ impl Inspection {
         if self.publication_is_older_than(slot) {
             let what = format!("the slot {name} is not recorded in postrider.relay");
             let why = "it was created outside Postrider and may have missed events; the fix records it, and \
-                delivery starts at its current position";
-            return FatalProblem::new(Reason::SlotUnrecorded, what, why).fix(INIT);
+                delivery starts at its current position, so that earlier rows are not sent";
+            // Without marks, `init` refuses a table with rows unless it is told what they are.
+            let fix = if target.marking.is_some() { INIT } else { "postrider init --existing skip" };
+            return FatalProblem::new(Reason::SlotUnrecorded, what, why).fix(fix);
         }
         let what =
             format!("the publication {} may be younger than the slot {name}", quoted(target.publication()));

@@ -6,6 +6,7 @@ use anyhow::{Result, ensure};
 
 /// The test files that cause findings.
 const TEST_SOURCES: &[&str] = &[
+    include_str!("../real/cli/shared_server.rs"),
     include_str!("../real/compatibility/owners.rs"),
     include_str!("../real/connections/pooler.rs"),
     include_str!("../real/failover/promotion.rs"),
@@ -14,6 +15,7 @@ const TEST_SOURCES: &[&str] = &[
     include_str!("../real/gaps/untrusted_code.rs"),
     include_str!("../real/replication/streaming/obstacles.rs"),
     include_str!("../real/replication/unsendable_rows.rs"),
+    include_str!("../real/messages/guard.rs"),
     include_str!("../real/messages/preview.rs"),
     include_str!("../real/quarantine/fired_timers.rs"),
     include_str!("../real/quarantine/timers.rs"),

@@ -144,7 +144,7 @@ findings! {
     "Change `postgres.slot` and run `postrider init`. For the warning, `postrider slot drop --yes`."
 31 SlotUnrecorded "slot_unrecorded" "error" [FindingCode::Stop(Reason::SlotUnrecorded)]
     "The slot was not created by Postrider, and may have missed events."
-    "`postrider init`"
+    "`postrider init --existing skip`"
 32 SlotReplaced "slot_replaced" "error" [FindingCode::Stop(Reason::SlotReplaced)]
     "The slot was moved, or dropped and created again, since a relay last used it. With polling, the sequence was \
      reset."

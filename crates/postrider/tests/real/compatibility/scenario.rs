@@ -22,6 +22,8 @@ pub(super) async fn run(env: &TestEnv) -> Result<Interface> {
     env.admin.expect(&["init"]).await?;
     use_relay(env, &mut interface).await?;
     use_inbox(env, &mut interface).await?;
+    // `slot create` refuses a table with rows.
+    env.execute("delete from postrider.outbox").await?;
     let spare = env.scope.named("spare");
     for (command, flags) in [("slot create", ""), ("slot advance", "--to end --yes"), ("slot drop", "--yes")]
     {

@@ -83,6 +83,8 @@ async fn missing_database_is_fatal() -> Result<()> {
     // Slot names are unique per server, so the name must be freed for the new database.
     env.execute(&format!("select pg_drop_replication_slot('{}')", env.name())).await?;
     env.apply_fix(&error.fixes[0]).await?;
+    // The tests' databases share the relay's login.
+    env.execute(&format!("alter database {name} set postrider.shared_roles = on")).await?;
     expect(&admin, "init", 0).await?;
     // The role has no privileges in the new database yet, which is a second fatal error.
     let denied = expect_fatal_error(&program, &["SQLSTATE 42501"]).await?;

@@ -89,6 +89,8 @@ const CASES: [Case; 34] = [
         "PR-035",
         &[
             "insert into postrider.outbox (aggregate_type, aggregate_id, event_type) values ('order', '1', 'placed')",
+            // An earlier case has rewritten the empty table, which cannot be told from TRUNCATE until a row survives a rewrite.
+            "vacuum full postrider.outbox",
             "select pg_drop_replication_slot('{n}')",
             "postrider slot create",
         ],

@@ -175,14 +175,14 @@ async fn with_unrecorded_slot(name: &str) -> Result<Cluster> {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_slot_that_init_takes_over_is_checked() -> Result<()> {
     let cluster = with_unrecorded_slot("taken_over").await?;
-    cluster.admin().expect(&["slot", "create"]).await?;
+    cluster.admin().expect(&["init", "--existing", "skip"]).await?;
     cluster.program().run()?.wait_log("lacks its snapshot: recorded a gap", LIMIT).await.map(drop)
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_slot_that_the_printed_sql_records_is_checked() -> Result<()> {
     let cluster = with_unrecorded_slot("printed_record").await?;
-    let printed = cluster.admin().output(&["init", "--dry-run"]).await?;
+    let printed = cluster.admin().output(&["init", "--existing", "skip", "--dry-run"]).await?;
     cluster.execute(&printed.stdout).await?;
     cluster.program().run()?.wait_log("lacks its snapshot: recorded a gap", LIMIT).await.map(drop)
 }

@@ -94,7 +94,8 @@ async fn operators_list_send_and_cancel_pending_events() -> Result<()> {
         "cancelled 1 event\n"
     );
     assert_eq!(listed_ids(&operator, "scheduled list").await?, ids[1..]);
-    expect(&operator, &format!("quarantine retry --id {} --id {}", ids[0], ids[1]), 0).await?;
+    // The first event is cancelled, so the command cannot do all that it is asked to.
+    expect(&operator, &format!("quarantine retry --id {} --id {}", ids[0], ids[1]), 1).await?;
     assert_eq!(env.next_message().await?.message_id(), ids[1]);
     expect(&operator, "scheduled send --all", 0).await?;
     assert_eq!(env.next_message().await?.message_id(), ids[2]);

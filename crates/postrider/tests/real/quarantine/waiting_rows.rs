@@ -81,6 +81,9 @@ async fn a_scheduled_event_outlives_its_daily_partition() -> Result<()> {
                due_at => now() + interval '1 year')::text",
         )
         .await?;
+    // A row is pruned only if it was also written long ago.
+    env.execute("update postrider.outbox set insert_order = extract(epoch from occurred_at) * 1000000")
+        .await?;
     prune_until(&env, "select (to_regclass('postrider.outbox_20200101') is null)::text", "true").await?;
     let mut relay = env.start_relay().await?;
     expect(&env.admin, "scheduled send --all", 0).await?;

@@ -57,7 +57,7 @@ async fn a_status_that_moves_its_row_is_refused_unless_the_relay_exists() -> Res
     let without_mark = env.admin.clone();
     use_status(&mut env);
     ensure!(expect(&env.admin, "init --existing publish", 1).await?.1.contains("is partitioned by"));
-    expect(&without_mark, "init", 0).await?;
+    expect(&without_mark, "init --existing skip", 0).await?;
     env.grant().await?;
     ensure!(command(&env.program, "doctor").await?.stdout.contains("is partitioned by"));
     let mut relay = env.start_relay().await?;
