@@ -151,10 +151,8 @@ impl Report {
         }
         page.extend(self.next_steps.iter().map(|step| format!("next: {}\n", escape(step))));
         if let Some(events) = self.replayed.filter(|events| *events > 0 && self.repair_problems.is_empty()) {
-            page += &format!(
-                "replayed {}; repeat verify when the consumer has caught up\n",
-                count(events, "event")
-            );
+            let events = count(events, "event");
+            page.extend(["replayed ", &events, "; repeat verify when the consumer has caught up\n"]);
         }
         page
     }

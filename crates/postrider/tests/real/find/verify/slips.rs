@@ -78,7 +78,7 @@ async fn the_fix_keeps_an_event_of_another_exchange_out_of_the_queue() -> Result
     let args = format!("{queue} --bind # --until now");
     let report = wait_counts(&operator, &args, [1, 0, 2, 0]).await?;
     repair(&operator, &report).await?;
-    assert_eq!(audit.depth().await?, 2);
+    assert_eq!((missing_ids(&report), audit.depth().await?), (vec![&*lost, &*other], 2));
     consume(&env.queue, &inbox, &[&lost]).await?;
     let (_, remarks) = expect(&operator, &format!("{VERIFY} {args}"), 1).await?;
     assert!(remarks.contains(&format!("missing events of the exchange {name:?}")), "{remarks}");
