@@ -16,6 +16,7 @@ from .._watchdog.watch import CrowdedError
 from .attempt import Attempt
 from .backoff import jittered
 from .deferrals import Deferrals
+from .garbage import Garbage
 from .gate import Gate
 from .job import Job
 from .notes import Notes
@@ -47,6 +48,7 @@ class Runner:
         self.startup = Startup(self.calls, inbox.consumer, queue)
         self.deferrals = Deferrals(inbox, self.calls, queue, retry_for)
         self._policy = Policy(limits.attempts)
+        self._garbage = Garbage()
         self._notes = Notes(inbox, self.calls)
         self.attempt = Attempt(inbox, queue, self.calls, self._notes, self.reporter, runtime)
         self.attempt.is_attended = retry_for is not None
@@ -92,12 +94,15 @@ class Runner:
         job, exit_request = jobs[0], None
         job.tried = True
         if job.step.action == "wait":
+            self._garbage.collect_if_large()
             for reached, result in await self._attempt_in_turn(jobs, handler):
                 self.decide(reached, result)
                 exit_request = result.exit
                 # The job gets no turn of its own, so it is stored now unless it would overtake another.
                 if exit_request and all(it.key != reached.key for it in jobs[: jobs.index(reached)]):
                     job = reached
+            if not all(it.done for it in jobs):
+                self._garbage.add(jobs)
         if job.step.action == "store":
             self.decide(job, await self._save(job))
         if exit_request:
