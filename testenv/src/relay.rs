@@ -18,7 +18,7 @@ use crate::process::guard::Guard;
 use crate::process::log::Log;
 
 pub use http::{Metrics, Response};
-pub use program::{Output, Program};
+pub use program::{Measured, Output, Program};
 pub use usage::Usage;
 
 const LOG_LIMIT: Duration = Duration::from_secs(30);

@@ -3,13 +3,16 @@
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
+use std::pin::pin;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
 use tokio::time::timeout;
 
-use super::Relay;
+use super::{Relay, Usage};
 use crate::install::{binaries, temporary};
 use crate::process::guard::Guard;
 use crate::process::log::Log;
@@ -38,6 +41,19 @@ pub struct Output {
     pub stdout: String,
     /// The standard error.
     pub stderr: String,
+}
+
+/// The result of [`Program::measure`].
+#[derive(Clone, Debug)]
+pub struct Measured {
+    /// The exit code, or `None` if a signal killed the process.
+    pub code: Option<i32>,
+    /// The bytes of the standard output.
+    pub printed: u64,
+    /// The standard error.
+    pub stderr: String,
+    /// The usage shortly before the process ended.
+    pub usage: Usage,
 }
 
 impl Program {
@@ -129,6 +145,31 @@ impl Program {
             bail!("run postrider {}: {output}", arguments.join(" "));
         }
         Ok(output.stdout)
+    }
+
+    /// Runs a command until it ends, or until `stop` does, and samples its usage. Its stdout is only counted.
+    pub async fn measure(&self, arguments: &[&str], stop: impl Future<Output = Result<()>>) -> Result<Measured> {
+        let mut command = tokio::process::Command::from(self.command(arguments));
+        command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
+        let mut child = command.spawn().with_context(|| format!("start {}", self.path.display()))?;
+        let (pid, mut stdout) = child.id().zip(child.stdout.take()).context("find the process")?;
+        let (mut usage, mut sink) = (Usage::of(pid)?, tokio::io::sink());
+        let mut ended = pin!(async { tokio::try_join!(tokio::io::copy(&mut stdout, &mut sink), child.wait_with_output()) });
+        let mut stop = pin!(async {
+            stop.await?;
+            kill(Pid::from_raw(pid.cast_signed()), Signal::SIGTERM)?;
+            std::future::pending::<Result<()>>().await
+        });
+        let mut samples = tokio::time::interval(Duration::from_millis(2));
+        let (printed, output) = loop {
+            tokio::select! {
+                result = &mut ended => break result.with_context(|| format!("run postrider {}", arguments.join(" ")))?,
+                result = &mut stop => result?,
+                _ = samples.tick() => usage = Usage::of(pid).unwrap_or(usage),
+            }
+        };
+        let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+        Ok(Measured { code: output.status.code(), printed, stderr, usage })
     }
 
     /// Builds the command without starting it. An `init` that names no source gets [`Source::selected`].

@@ -31,6 +31,9 @@ pub struct BenchArgs {
     /// Measure `postrider verify` with this many events instead, such as 100000,1000000
     #[arg(long, value_name = "N", value_delimiter = ',', conflicts_with_all = ["all", "skew", "rtt", "polling", "waiting", "timers", "busy", "idle", "traces", "against"], value_parser = clap::value_parser!(u32).range(1000..))]
     pub verify: Vec<u32>,
+    /// Measure the CPU time and memory of each command that reads events instead; --only takes `small` or `large`
+    #[arg(long, conflicts_with_all = ["all", "skew", "rtt", "polling", "waiting", "timers", "verify", "busy", "idle", "traces", "against"])]
+    pub commands: bool,
     /// Measure the wait after large transactions instead, once each, and the default workload with streaming on and off
     #[arg(long, conflicts_with_all = ["all", "skew", "rtt", "polling", "waiting", "timers", "traces"])]
     pub busy: bool,

@@ -5,6 +5,7 @@
 mod backlog;
 mod busy;
 mod child;
+mod commands;
 mod compare;
 mod depth;
 mod env;
@@ -71,6 +72,9 @@ pub(crate) async fn run(arguments: BenchArgs) -> Result<()> {
     }
     if !arguments.verify.is_empty() {
         return verify::measure(&env, &arguments.verify, |title| arguments.selects(title)).await;
+    }
+    if arguments.commands {
+        return commands::measure(&env, |title| arguments.selects(title)).await;
     }
     if !arguments.waiting.is_empty() {
         env.set_rtt_ms(arguments.rtt[0])?;
