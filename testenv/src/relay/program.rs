@@ -148,13 +148,19 @@ impl Program {
     }
 
     /// Runs a command until it ends, or until `stop` does, and samples its usage. Its stdout is only counted.
-    pub async fn measure(&self, arguments: &[&str], stop: impl Future<Output = Result<()>>) -> Result<Measured> {
+    pub async fn measure(
+        &self,
+        arguments: &[&str],
+        stop: impl Future<Output = Result<()>>,
+    ) -> Result<Measured> {
         let mut command = tokio::process::Command::from(self.command(arguments));
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
         let mut child = command.spawn().with_context(|| format!("start {}", self.path.display()))?;
         let (pid, mut stdout) = child.id().zip(child.stdout.take()).context("find the process")?;
         let (mut usage, mut sink) = (Usage::of(pid)?, tokio::io::sink());
-        let mut ended = pin!(async { tokio::try_join!(tokio::io::copy(&mut stdout, &mut sink), child.wait_with_output()) });
+        let mut ended = pin!(async {
+            tokio::try_join!(tokio::io::copy(&mut stdout, &mut sink), child.wait_with_output())
+        });
         let mut stop = pin!(async {
             stop.await?;
             kill(Pid::from_raw(pid.cast_signed()), Signal::SIGTERM)?;

@@ -176,6 +176,20 @@ mod versioned {
     }
 
     #[tokio::test]
+    async fn a_work_queue_that_is_read_in_several_steps_keeps_its_order() -> Result<()> {
+        let scope = Scope::shared("steps").await?;
+        let (url, ids) = (scope.amqp_url(), fill(&scope, scope.name(), None, 200).await?);
+        assert_eq!(list(&url, scope.name(), 150).await?, ids[..150]);
+        let queue = Queue::existing(&url, scope.name());
+        eventually("the messages to be requeued", LIMIT, async || {
+            Ok((queue.depth().await? == 200).then_some(()))
+        })
+        .await?;
+        assert_eq!(TestClient::open(&url).await?.take_all(scope.name()).await?, ids);
+        Ok(())
+    }
+
+    #[tokio::test]
     async fn a_work_queue_that_is_read_once_is_not_rewritten() -> Result<()> {
         let scope = Scope::shared("mistyped").await?;
         let ids = fill(&scope, scope.name(), None, 1).await?;

@@ -28,16 +28,23 @@ pub(super) async fn measure(env: &BenchEnv, selects: impl Fn(&str) -> bool) -> R
         for (events, bytes) in [(events, bytes), (events * 10, bytes * 10)] {
             let title = format!("{} × {} bytes", thousands(events), thousands(bytes));
             println!("\n{title}");
-            columns.push(timeout(LIMIT, Box::pin(run_case(env, events, bytes))).await.context("run the commands in time")??);
+            columns.push(
+                timeout(LIMIT, Box::pin(run_case(env, events, bytes)))
+                    .await
+                    .context("run the commands in time")??,
+            );
             titles.push(title);
         }
     }
     println!("\n| Command | {} |\n| --- |{}", titles.join(" | "), " --- |".repeat(titles.len()));
-    for (at, (command, _)) in columns.first().context("select a case: --only takes small or large")?.iter().enumerate() {
+    for (at, (command, _)) in
+        columns.first().context("select a case: --only takes small or large")?.iter().enumerate()
+    {
         let cells: Vec<_> = columns.iter().map(|column| cell(column[at].1)).collect();
         println!("| `{command}` | {} |", cells.join(" | "));
     }
-    let excessive: Vec<_> = columns.iter().flatten().filter(|(_, usage)| usage.peak_rss_bytes > MEMORY_MAX).collect();
+    let excessive: Vec<_> =
+        columns.iter().flatten().filter(|(_, usage)| usage.peak_rss_bytes > MEMORY_MAX).collect();
     ensure!(excessive.is_empty(), "stay within {} MiB: {excessive:?}", MEMORY_MAX >> 20);
     Ok(())
 }

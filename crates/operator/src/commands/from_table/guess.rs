@@ -354,7 +354,8 @@ fn fits(table: &TableSample, column: &TableColumn, role: Role) -> bool {
         (Role::EventVersion | Role::AggregateSeq, class) => class == TypeClass::Integer,
         (Role::Headers, TypeClass::Json | TypeClass::Text | TypeClass::Bytes) => {
             let is_object = |value: &[u8]| {
-                matches!(value.trim_ascii(), [b'{', ..] | b"null") && serde_json::from_slice::<IgnoredAny>(value).is_ok()
+                matches!(value.trim_ascii(), [b'{', ..] | b"null")
+                    && serde_json::from_slice::<IgnoredAny>(value).is_ok()
             };
             values(table, column).all(|value| is_object(&value))
         }

@@ -3,6 +3,7 @@
 mod commands;
 mod getting_started;
 mod init;
+mod large_events;
 mod long_statements;
 mod roles;
 mod sample_output;

@@ -116,6 +116,30 @@ mod extended {
         cluster.verify(0.into()).await.map(drop)
     }
 
+    #[tokio::test(flavor = "multi_thread")]
+    async fn the_fixes_about_standbys_do_not_stop_delivery() -> Result<()> {
+        let options = PostgresOptions::version(18)?;
+        let mut cluster = Cluster::with_standby_for(Source::Wal, "pasted_fixes", options).await?;
+        cluster.copy_slot(1).await?;
+        cluster.execute("select pg_create_physical_replication_slot('unused')").await?;
+        cluster.execute("select pg_create_physical_replication_slot('inactive', true)").await?;
+        cluster.wait_until(0, "select active from pg_replication_slots where slot_name = 'node1'").await?;
+        let relay = cluster.start_relay().await?;
+        let printed = cluster.admin().output(&["doctor", "--json"]).await?.stdout;
+        let findings: Vec<Value> = serde_json::from_str(&printed)?;
+        let is_about_standbys = |finding: &&Value| {
+            matches!(finding["number"].as_str(), Some("PR-047" | "PR-048" | "PR-049" | "PR-052"))
+        };
+        let fixes =
+            findings.iter().filter(is_about_standbys).filter_map(|finding| finding["cure"].as_array());
+        for fix in fixes.flatten().filter_map(Value::as_str) {
+            cluster.execute(fix).await.with_context(|| format!("run {fix}"))?;
+            cluster.deliver(&relay).await.with_context(|| format!("deliver after {fix}"))?;
+        }
+        cluster.wait_until(0, "select current_setting('synchronized_standby_slots') = 'node1'").await?;
+        cluster.verify(cluster.deliver(&relay).await?).await.map(drop)
+    }
+
     /// Waits until the findings about a failover are `expected`, and returns their fixes.
     async fn wait_findings(program: &Program, expected: &[&str]) -> Result<String> {
         let mut found: Vec<Value> = Vec::new();

@@ -1,0 +1,87 @@
+//! No command holds all the events that it reads. `cargo xtask bench --commands` uses larger ones.
+
+use std::future::pending;
+
+use anyhow::{Result, ensure};
+use testenv::consumer::{Message, Queue, QueueKind, Value, publish};
+use testenv::relay::Program;
+use testenv::{LIMIT, Scope, eventually};
+
+use crate::support::{BINARY, TestEnv};
+
+const EVENTS: usize = 80;
+const BYTES: usize = 1 << 20;
+
+/// Compares a command's memory with that of one that reads no events, and returns the size of its output.
+async fn expect_bounded(program: &Program, baseline: u64, command: &str) -> Result<usize> {
+    let measured = program.measure(&command.split(' ').collect::<Vec<_>>(), pending()).await?;
+    ensure!(measured.code == Some(0), "{command}: {measured:?}");
+    let used = measured.usage.peak_rss_bytes.saturating_sub(baseline);
+    println!("{command}: {} MiB", used >> 20);
+    ensure!(used < (EVENTS * BYTES * 3 / 4) as u64, "{command} has used {} MiB", used >> 20);
+    Ok(measured.printed.try_into()?)
+}
+
+mod extended {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn outbox_rows_are_read_in_parts() -> Result<()> {
+        let env = TestEnv::new("large rows").await?;
+        let mut relay = env.start_relay().await?;
+        let baseline = env.admin.measure(&["doctor"], pending()).await?.usage.peak_rss_bytes;
+        env.execute(&format!(
+            "select postrider.emit('order', n::text, 'placed', to_json(repeat('x', {BYTES})), due_at => now() + '1 day')
+             from generate_series(1, {EVENTS}) n"
+        ))
+        .await?;
+        eventually("the events to be stored", LIMIT, async || {
+            Ok((env.text("select count(*)::text from postrider.quarantine").await? == EVENTS.to_string())
+                .then_some(()))
+        })
+        .await?;
+        for command in ["doctor", "preview --limit 100"] {
+            expect_bounded(&env.admin, baseline, command).await?;
+        }
+        let find = "find --type placed --payload --json";
+        ensure!(expect_bounded(&env.admin, baseline, find).await? > EVENTS * BYTES);
+        let remapping = env.admin.clone().set("rabbitmq.routing_key", "new");
+        expect_bounded(&remapping, baseline, "scheduled remap --all").await?;
+        let rebuilt = "select count(*)::text from postrider.quarantine where routing_key = 'new'";
+        assert_eq!(env.text(rebuilt).await?, EVENTS.to_string());
+        relay.expect_drain().await
+    }
+
+    /// With a delivery limit of 0, a message that is not copied is lost.
+    #[tokio::test(flavor = "multi_thread")]
+    async fn parked_messages_are_read_in_parts_and_keep_their_order() -> Result<()> {
+        let scope = Scope::shared("large parked").await?;
+        let (url, name) = (scope.amqp_url(), format!("{}.parked", scope.name()));
+        let program = Program::new(BINARY).set("rabbitmq.url", &url);
+        let limit = [("x-delivery-limit", Value::Int(0))];
+        let parked = Queue::declare(&url, &name, QueueKind::Quorum, &limit).await?;
+        let work = Queue::declare(&url, &scope.named("work"), QueueKind::Classic, &[]).await?;
+        let list = ["parked", "list", "--queue", work.name()];
+        let baseline = program.measure(&list, pending()).await?.usage.peak_rss_bytes;
+        let message = |number: usize| {
+            let mut message = Message { body: vec![b'x'; BYTES], ..Message::default() };
+            message.properties.message_id = Some(number.to_string());
+            message
+        };
+        publish(&url, "", &name, (0..EVENTS).map(message).collect()).await?;
+        for command in [
+            format!("list --limit 1 --queue {name}"),
+            format!("discard --id 40 --limit 60 --unmarked --yes --queue {name}"),
+            format!("retry --all --queue {name} --to-queue {}", work.name()),
+            format!("list --queue {}", work.name()),
+        ] {
+            expect_bounded(&program, baseline, &format!("parked {command}")).await?;
+        }
+        for number in (0..EVENTS).filter(|number| *number != 40) {
+            let message = work.wait_take(LIMIT).await?;
+            assert_eq!((message.message_id(), message.body.len()), (&*number.to_string(), BYTES));
+        }
+        assert_eq!((parked.depth().await?, work.depth().await?), (0, 0));
+        Ok(())
+    }
+}
