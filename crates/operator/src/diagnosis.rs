@@ -2,6 +2,7 @@
 
 mod database;
 mod failover;
+mod login;
 pub(crate) mod rehearsal;
 mod server_facts;
 mod shared_roles;
@@ -24,11 +25,13 @@ use self::slot::decoding_finding;
 use crate::queries;
 
 pub(crate) use database::untracked_sessions;
+pub(crate) use login::is_operator;
 pub(crate) use rehearsal::{check_feature, rehearse_delivery, rehearse_feature};
 pub(crate) use shared_roles::shared_roles;
 
 /// Runs all checks and returns the findings, most serious first. `columns` are required in every outbox
-/// table. `wants_failover` says whether the slot is meant to have the failover flag.
+/// table. `wants_failover` says whether the slot is meant to have the failover flag. With an operator's login, the checks that need
+/// the relay's privileges are left out.
 pub async fn doctor(
     admin: &Admin,
     target: &RelayTarget,
@@ -36,7 +39,8 @@ pub async fn doctor(
     wants_failover: bool,
 ) -> Result<Vec<Finding>, Error> {
     let facts = server_facts(admin, target, columns).await?;
-    let mut findings = RoleFacts::read(admin).await?.check_privileges();
+    let is_relay = !is_operator(admin).await?;
+    let mut findings = if is_relay { RoleFacts::read(admin).await?.check_privileges() } else { Vec::new() };
     let source = match preflight::source_for(admin, Operation::Relay, target.slot()).await {
         // Only a database with the polling tables requires a privilege here.
         Err(Error::Stop(_)) if !findings.is_empty() => Source::Polling,
@@ -66,9 +70,11 @@ pub async fn doctor(
             let flag = FailoverFlag { actual, wanted: wants_failover };
             findings.extend(preflight_findings(admin, target, &inspection).await);
             if let Some(poller) = inspection.poller() {
-                findings.extend(polling_findings(admin, target, poller).await?);
+                findings.extend(polling_findings(admin, target, poller, is_relay).await?);
             } else {
-                findings.extend(Box::pin(decoding_finding(admin, target, &inspection)).await);
+                if is_relay {
+                    findings.extend(Box::pin(decoding_finding(admin, target, &inspection)).await);
+                }
                 findings.extend(facts.wal(target, &inspection));
                 findings.extend(facts.standbys(admin, target.slot(), flag, &inspection));
             }
@@ -83,7 +89,9 @@ pub async fn doctor(
         Err(error) => return Err(error),
     }
     if source == Source::Wal {
-        findings.extend(replication_finding(admin, &facts, is_slot_active).await);
+        if is_relay {
+            findings.extend(replication_finding(admin, &facts, is_slot_active).await);
+        }
         findings.extend(facts.slot_settings());
         findings.extend(facts.transactions());
     }

@@ -22,7 +22,7 @@ use crate::sql::target::RelayTarget;
 pub use cancellations::{prune_cancellations, sweep_cancellations, sweep_timers};
 pub use delivered::own_limits;
 pub use delivered::{Limits, delivered_xid};
-pub use history::{pruned_until, record_time};
+pub use history::{has_run, pruned_until, record_time};
 pub use inbox::{inbox_prunable, prune_inbox};
 pub use outbox::outbox_prune;
 pub use partitions::{check_partitions, oldest_partition};

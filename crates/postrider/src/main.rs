@@ -66,7 +66,7 @@ fn print_toml(documents: &[String], json: bool) -> anyhow::Result<()> {
 
 fn start_configured(cli: Cli) -> anyhow::Result<ExitCode> {
     let sources = Sources { file: cli.config, variables: std::env::vars_os().collect(), set: cli.set };
-    let loaded = sources.load()?;
+    let mut loaded = sources.load()?;
     let recent = logs::init(&loaded.config.log);
     for warning in &loaded.warnings {
         tracing::warn!("{warning}");
@@ -77,6 +77,7 @@ fn start_configured(cli: Cli) -> anyhow::Result<ExitCode> {
         );
     }
     let runtime = runtime_for(&cli.command)?;
+    runtime.block_on(commands::use_only_relay(&cli.command, &mut loaded));
     let recover = loaded.config.recover;
     let mut result = runtime.block_on(dispatch(cli.command, loaded, recent));
     runtime.block_on(Server::finish_cancel_requests());

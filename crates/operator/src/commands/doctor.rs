@@ -10,6 +10,7 @@ mod fix;
 mod list;
 mod paused;
 mod postgres;
+mod pruning;
 mod queues;
 mod rabbitmq;
 mod routing;
@@ -39,7 +40,12 @@ pub async fn doctor(config: &Config, args: Doctor) -> anyhow::Result<ExitCode> {
     );
     let usage =
         rabbitmq::Usage { is_relay_ready: relay.as_ref().is_ok_and(|relay| relay.ready), destinations };
-    let broker = Box::pin(rabbitmq::check(config, &usage)).await;
+    let mut broker = Box::pin(rabbitmq::check(config, &usage)).await;
+    if finding::has_operator_login(&findings) {
+        // An operator's user need not have the relay's permissions.
+        let of_relay = [Code::ExchangeDeclare, Code::ExchangeWrite, Code::TopicPermissions, Code::Feature];
+        broker.retain(|finding| finding.code.is_none_or(|code| !of_relay.contains(&code)));
+    }
     let addresses = Box::pin(addresses::check(config)).await;
     let paused = relay.ok().and_then(paused::check);
     let token = http::check_token_file(config)

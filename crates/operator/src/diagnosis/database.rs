@@ -69,9 +69,10 @@ pub(super) async fn polling_findings(
     admin: &Admin,
     target: &RelayTarget,
     poller: &PollerFacts,
+    is_relay: bool,
 ) -> Result<Vec<Finding>, Error> {
     let mut findings = Vec::from_iter(damaged_sequence(admin).await?);
-    if lacks_polling_privilege(admin).await? {
+    if is_relay && lacks_polling_privilege(admin).await? {
         let role = quoted(&admin.server().user);
         let what =
             format!("role {role} lacks a privilege on postrider.poller, postrider.captured or its sequence");

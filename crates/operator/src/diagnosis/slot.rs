@@ -37,7 +37,7 @@ impl ServerFacts {
                 table";
             let what = "max_slot_wal_keep_size is unlimited".to_owned();
             let fixes = self.set("max_slot_wal_keep_size", "'50GB'");
-            return Some(Finding::note(FindingCode::KeepUnlimited, what, why).fixes(fixes));
+            return Some(Finding::warning(FindingCode::KeepUnlimited, what, why).fixes(fixes));
         }
         let safe = inspection
             .slot

@@ -72,7 +72,12 @@ pub async fn outbox_prune(
 ) -> Result<Pruned, Error> {
     require_prunable_safely(admin, target, table, dry_run).await?;
     let pruned = prune_table(admin, target, table, retention, limits, dry_run, on_progress).await;
-    pruned.map_err(|error| with_grants(error, table, target.archive.as_ref(), &admin.0.server.user))
+    let pruned =
+        pruned.map_err(|error| with_grants(error, table, target.archive.as_ref(), &admin.0.server.user))?;
+    if !dry_run {
+        super::history::record_run(admin, table).await?;
+    }
+    Ok(pruned)
 }
 
 pub(super) async fn require_prunable_safely(

@@ -50,6 +50,21 @@ pub struct Loaded {
     pub warnings: Vec<String>,
 }
 
+impl Loaded {
+    /// Whether the user has set `postgres.slot` or `postgres.publication`.
+    pub fn names_relay(&self) -> bool {
+        ["postgres.slot", "postgres.publication"].iter().any(|key| self.values[*key].1.is_user())
+    }
+
+    /// Sets those two keys for one command.
+    pub fn name_relay(&mut self, slot: String, publication: Option<String>) {
+        self.config.postgres.slot = slot;
+        if let Some(publication) = publication {
+            self.config.postgres.publication = publication;
+        }
+    }
+}
+
 impl Sources {
     /// Reads, merges and validates all sources.
     pub fn load(self) -> Result<Loaded, ConfigError> {

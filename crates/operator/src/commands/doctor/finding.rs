@@ -112,10 +112,18 @@ pub(super) fn report(findings: &[Finding]) -> String {
     lines.concat() + &summary(findings) + "\n"
 }
 
+/// Whether the checks of the relay's privileges were left out.
+pub(super) fn has_operator_login(findings: &[Finding]) -> bool {
+    findings.iter().any(|finding| finding.code == Some(Code::OperatorLogin))
+}
+
 /// States whether a relay can run.
 pub(super) fn summary(findings: &[Finding]) -> String {
     let count = |level| findings.iter().filter(|finding| finding.level == level).count();
     match (count(Level::Error), count(Level::Warning)) {
+        (0, warnings) if has_operator_login(findings) => {
+            format!("no errors, but the relay's login was not checked; warnings: {warnings}")
+        }
         (0, 0) => "a relay can run safely".to_owned(),
         (0, warnings) => format!("a relay can run; warnings: {warnings}"),
         (errors, _) => format!("no relay can run safely; errors: {errors}"),
@@ -138,7 +146,7 @@ mod tests {
              ok              broker    RabbitMQ takes messages\nno relay can run safely; errors: 1\n"
         );
         assert!(report(&[odd(), passed()]).ends_with("a relay can run; warnings: 1\n"));
-        let note = of(Code::KeepUnlimited, Level::Note, "no limit", "");
+        let note = of(Code::NewerServer, Level::Note, "not tested", "");
         assert!(report(&[passed(), note]).ends_with("a relay can run safely\n"));
     }
 

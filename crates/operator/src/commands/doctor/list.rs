@@ -166,7 +166,7 @@ findings! {
 37 SlotOverLimit "slot_over_limit" "error" [FindingCode::SlotOverLimit]
     "The slot retains more than `max_slot_wal_keep_size`, so the next checkpoint may invalidate it."
     "`alter system set max_slot_wal_keep_size`"
-38 KeepUnlimited "wal_keep_unlimited" "note" [FindingCode::KeepUnlimited]
+38 KeepUnlimited "wal_keep_unlimited" "warning" [FindingCode::KeepUnlimited]
     "`max_slot_wal_keep_size` is unlimited, so the disk eventually fills up if no relay runs."
     "`alter system set max_slot_wal_keep_size`"
 39 KeepShort "wal_keep_short" "warning" [FindingCode::KeepShort]
@@ -354,6 +354,12 @@ findings! {
 140 NoPartition "partition_missing" "warning"
     "The outbox has [daily partitions](retention.md#daily-partitions), but none for tomorrow, and the relay does not prune."
     "Set `prune.older_than`, or run `postrider prune` every day."
+141 NotPruned "not_pruned" "warning"
+    "No pruning of an outbox table is configured or recorded, so it grows until the disk is full."
+    "Set [`prune.older_than`](retention.md). Or run `postrider prune` every day."
+142 OperatorLogin "operator_login" "note"
+    "`postgres.url` has an operator's login, so the relay's privileges were not checked."
+    "Also run `doctor` with the relay's login."
 145 NotStreamed "not_streamed" "note"
     "The relay [does not stream](database.md#where-the-relay-streams) large transactions, so events wait while the server reads one at its commit."
     "None is needed. To shorten that wait, remove the cause that the message names."

@@ -40,11 +40,18 @@ pub(super) async fn check(config: &Config, destinations: &mut Destinations) -> V
     }
     findings.extend(source_findings(&admin, &target, config).await);
     let has_no_error = |findings: &[Finding]| findings.iter().all(|finding| finding.level != Level::Error);
-    if has_no_error(&findings) {
-        findings.extend(Box::pin(rehearse(&admin, &target, config)).await);
+    if diagnosis::is_operator(&admin).await.unwrap_or(false) {
+        let what = format!("{} is an operator's login", admin.server().user);
+        let why = "the relay's privileges on both servers were not checked; for that, run doctor with the relay's logins";
+        findings.push(Finding::postgres(Code::OperatorLogin, Level::Note, what, why));
+    } else {
+        if has_no_error(&findings) {
+            findings.extend(Box::pin(rehearse(&admin, &target, config)).await);
+        }
+        let can_deliver = has_no_error(&findings);
+        findings.extend(super::features::check_postgres(&admin, &target, config, can_deliver).await);
     }
-    let can_deliver = has_no_error(&findings);
-    findings.extend(super::features::check_postgres(&admin, &target, config, can_deliver).await);
+    findings.extend(super::pruning::check(&admin, &target, config).await);
     *destinations = routing::destinations(&admin, &target, config).await;
     // A missing table or privilege has been reported above.
     if let Ok(undelivered) = view::undelivered(&admin, target.slot()).await {

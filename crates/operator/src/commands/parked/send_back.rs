@@ -1,4 +1,4 @@
-//! Sends a parked message back, after checking that the consumer's inbox would not park it again.
+//! Sends a parked message back, after checking that the consumer's inbox can accept it.
 
 use std::collections::BTreeSet;
 use std::process::ExitCode;
@@ -101,19 +101,19 @@ impl InboxCheck {
         let id = message.message_id().unwrap_or_default();
         // Only an inbox requires an id. The parking header shows that the consumer uses one.
         if id.is_empty() && (self.admin.is_some() || message.is_marked()) {
-            let why = "it has no id, so the inbox would park it again: discard it, or publish it with an id";
+            let why = "it has no id, so the inbox would refuse it: discard it, or publish it with an id";
             return Ok(Some(why.to_owned()));
         }
         let Some(admin) = &self.admin else { return Ok(None) };
         if id.contains('\0') {
-            let why = "its id has a NUL character, so the inbox would park it again: discard it, or publish it \
+            let why = "its id has a NUL character, so the inbox would refuse it: discard it, or publish it \
                  with another id";
             return Ok(Some(why.to_owned()));
         }
         match self.query(admin, message, id).await {
             // The error is specific to this id, so the remaining messages can still be checked.
             Err(error) if error.is_about_a_value() => Ok(Some(format!(
-                "failed to {error}: this database cannot store its id, so it would be parked again: \
+                "failed to {error}: this database cannot store its id, so the inbox would refuse it: \
                  discard it, or publish it with another id"
             ))),
             result => Ok(result?),
@@ -136,7 +136,7 @@ impl InboxCheck {
                     continue;
                 }
                 "failed" => format!(
-                    "consumer {name} has failed on it {} and would park it again at the next failure: \
+                    "consumer {name} has failed on it {}, and those attempts would still count: \
                      first run `{retry}`, or add --consumer={}",
                     count(row.attempts.try_into().unwrap_or_default(), "time"),
                     Quotes::IfNeeded.around(&row.consumer)
@@ -147,7 +147,7 @@ impl InboxCheck {
                 ),
                 "processing" => format!("consumer {name} is processing it"),
                 "completed" if message.reason().as_deref() == Some("mismatch") => format!(
-                    "consumer {name} has completed this id with other content and would park it again: \
+                    "consumer {name} has completed this id with other content and would refuse it as a mismatch: \
                      discard it, or publish it with a new id"
                 ),
                 // The consumer will process it or recognise it as a duplicate.

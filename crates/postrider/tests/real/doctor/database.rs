@@ -128,9 +128,12 @@ mod extended {
         for case in &CASES {
             doctor.check_case(case).await?;
         }
-        // PR-043 remains because the shared server runs without fsync.
+        // The shared server runs without fsync and without a limit for the WAL, and nothing prunes the outbox.
         let left = doctor.findings().await?;
-        let others = |finding: &&Value| finding["level"] != "note" && finding["number"] != "PR-043";
+        let others = |finding: &&Value| {
+            finding["level"] != "note"
+                && ["PR-038", "PR-043", "PR-141"].iter().all(|number| finding["number"] != *number)
+        };
         ensure!(left.iter().filter(others).count() == 0, "{left:#?}");
         doctor.env.expect_delivery().await
     }

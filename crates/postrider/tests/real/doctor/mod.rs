@@ -1,6 +1,7 @@
 //! Each `doctor` finding is caused on real servers and must disappear when its fix is applied.
 
 mod broker;
+mod checklist;
 mod database;
 mod documented_fixes;
 mod features;

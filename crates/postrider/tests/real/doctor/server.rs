@@ -225,7 +225,12 @@ mod extended {
         doctor.define("{reload}", "select pg_reload_conf()");
         doctor.define("{drop}", "postrider slot drop --yes");
         doctor.define("{create}", "postrider slot create");
-        // A freshly initialised server has no errors.
+        // A freshly initialised server has no errors, but is safe only once its WAL and its outbox are limited.
+        let (printed, _) = expect(&doctor.program, "doctor", 0).await?;
+        ensure!(printed.ends_with("a relay can run; warnings: 2\n"), "{printed}");
+        for step in ["{keep} = '50GB'", "{reload}", "postrider prune --older-than 7d --yes"] {
+            doctor.step(step).await?;
+        }
         let (printed, _) = expect(&doctor.program, "doctor", 0).await?;
         ensure!(printed.ends_with("a relay can run safely\n"), "{printed}");
 

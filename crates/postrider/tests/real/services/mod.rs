@@ -3,6 +3,7 @@
 mod changes;
 mod fixture;
 mod omitted;
+mod only_relay;
 mod rollbacks;
 
 use anyhow::{Result, ensure};
