@@ -7,6 +7,7 @@
 
 mod backlogs;
 pub(crate) mod column_values;
+mod consumer_inbox;
 pub mod deferred;
 pub mod erase;
 pub(crate) mod events;
@@ -27,6 +28,7 @@ use postrider_postgres::{Admin, Error, RelayTarget, TableName};
 pub(crate) use backlogs::wait_for_backlogs;
 pub use column_values::DeclaredValues;
 pub(crate) use column_values::{count_values, declared_values};
+pub(crate) use consumer_inbox::{ConsumerInbox, Progress};
 pub(crate) use events::{is_earlier, outbox_rows_by_id, resolve_time, sizes_by_id};
 pub use events::{payload, payloads};
 pub use find::scan::{Age, Examined, Page, Scan, ScannedRow, Selection, Standing};

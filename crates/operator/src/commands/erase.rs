@@ -1,5 +1,8 @@
 //! `postrider erase`: removes some events' data from the tables that can keep it, and stops the relays from sending them.
 
+mod consumers;
+mod messages;
+
 use std::collections::BTreeMap;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
@@ -11,6 +14,7 @@ use postrider_service::output::table::{count, escape, escape_or_dash};
 use postrider_service::output::{notice, print, print_json, suggest};
 use serde::Serialize;
 
+use self::consumers::Consumers;
 use super::unread::UnreadJson;
 use super::{connect_to_relay, exit_code, failure, selection, unconfirmed};
 use crate::cli::Erase;
@@ -50,6 +54,8 @@ struct ResultJson {
     behind: Vec<String>,
     /// The relays that may still have copies in `postrider.captured` or `postrider.existing`.
     copies: Vec<String>,
+    /// The described consumers that have an inbox.
+    consumers: Vec<consumers::Outcome>,
     /// Whether the relays in `behind` ignore the erasure of events that they have not stored.
     #[serde(skip)]
     is_ignored: bool,
@@ -107,9 +113,22 @@ pub async fn erase(config: &Config, args: &Erase) -> anyhow::Result<ExitCode> {
     for warning in Box::pin(scope.check_unlisted_tables(&admin, &target, &filter)).await? {
         notice(&warning);
     }
+    for relay in scope.slots().iter().filter(|slot| *slot != target.slot()) {
+        if !postrider_postgres::consumers::recorded(&admin, relay).await?.is_empty() {
+            notice(&format!(
+                "the consumers of the relay {relay} are not reached; see \"Erasing a person's messages\" in the manual"
+            ));
+        }
+    }
     let mut rows = Box::pin(SelectedRows::new(&admin, &target, &scope, &filter)).await?;
+    if args.yes {
+        rows.check_privileges(&admin).await?;
+    }
+    let consumers = Box::pin(Consumers::open(&admin, config, &target, &filter)).await?;
+    let in_inboxes = Box::pin(consumers.erase(args.yes)).await?;
     let mut result = if args.yes {
-        Box::pin(erase_events(&admin, &target, &scope, &filter, rows, Duration::from_secs(args.wait))).await?
+        let wait = Duration::from_secs(args.wait);
+        Box::pin(erase_events(&admin, &target, &scope, &filter, rows, &consumers, wait)).await?
     } else {
         rows.count(&admin).await?;
         let stored = erase::count_stored(&admin, &scope, &filter).await?;
@@ -117,16 +136,17 @@ pub async fn erase(config: &Config, args: &Erase) -> anyhow::Result<ExitCode> {
         ResultJson { discarded: stored.undelivered, ..ResultJson::of(rows, &stored, timers)? }
     };
     result.stored_elsewhere = erase::stored_elsewhere(&admin, &scope, &filter).await?;
-    result.other_relays = scope.others;
+    (result.other_relays, result.consumers) = (scope.others, in_inboxes);
     if args.output.json {
         print_json(&result)?;
     } else {
         print_counts(&result)?;
     }
     result.stored_elsewhere.iter().for_each(warn_about_other_relay);
-    if result.unread.events + result.discarded > 0 {
+    let unhandled: u64 = result.consumers.iter().map(|consumer| consumer.deferred + consumer.skipped).sum();
+    if result.unread.events + result.discarded + unhandled > 0 {
         notice(
-            "if consumers need one of the unsent events, such as the announcement of a deletion, emit it again after the erasure",
+            "if consumers need one of these events, such as the announcement of a deletion, emit it again after the erasure",
         );
     }
     for relay in result.copies.iter().filter(|relay| !result.behind.contains(relay)) {
@@ -162,6 +182,7 @@ async fn erase_events(
     scope: &Scope,
     filter: &EventFilter,
     mut rows: SelectedRows,
+    consumers: &Consumers<'_>,
     wait: Duration,
 ) -> anyhow::Result<ResultJson> {
     // The outbox is first, so that no backfill or replay copies a row afterwards.
@@ -175,7 +196,9 @@ async fn erase_events(
     // A timer that is set after the next step stays pending, and must keep its record.
     let timers = SelectedTimers::new(admin, target, filter, &rows).await?;
     let (stored, withdrawal) = erase::erase_stored(admin, scope, filter).await?;
-    let counts = ResultJson::of(rows, &stored, timers.erase(admin).await)?;
+    let timers = timers.erase(admin).await;
+    consumers.skip_latest(&rows.last_seqs).await?;
+    let counts = ResultJson::of(rows, &stored, timers)?;
     let mut result = ResultJson { erased: true, is_ignored: !behind.is_empty(), behind, ..counts };
 
     let deadline = Instant::now() + wait;
@@ -208,6 +231,12 @@ fn print_counts(result: &ResultJson) -> anyhow::Result<()> {
         if result.erased { ("erased", "discarded") } else { ("would erase", "would discard") };
     for (table, rows) in &result.rows {
         print(&format!("{}: {erased} {}\n", escape(table), count(*rows, "row")))?;
+    }
+    for consumers::Outcome { name, deferred, skipped } in &result.consumers {
+        let (name, deferred) = (escape(name), count(*deferred, "deferred message"));
+        let skips = if result.erased { "it will skip" } else { "it would skip" };
+        let others = (*skipped > 0).then(|| format!("; {skips} {}", count(*skipped, "other message")));
+        print(&format!("consumer {name}: {erased} {deferred}{}\n", others.unwrap_or_default()))?;
     }
     if result.discarded > 0 {
         print(&format!("{discarded} {}\n", count(result.discarded, "undelivered event")))?;

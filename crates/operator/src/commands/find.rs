@@ -1,6 +1,7 @@
 //! `postrider find`: says where events are, and what to do next.
 
 mod advice;
+mod consumers;
 pub(super) mod events;
 mod payloads;
 pub(super) mod queues;
@@ -13,6 +14,7 @@ use postrider_service::output::table::{Table, count, escape, escape_or_dash, or_
 use postrider_service::output::{notice, print, print_json, suggest};
 use serde::Serialize;
 
+use self::consumers::AtConsumer;
 use self::events::RowReader;
 use self::queues::Route;
 use super::status::local_relay_status;
@@ -68,11 +70,16 @@ pub(super) struct Event {
     queues: Option<Vec<String>>,
     detail: String,
     pub(super) next_step: Option<String>,
+    /// The described consumers that have it or should have it.
+    consumers: Vec<AtConsumer>,
     /// Where the outbox row is.
     #[serde(skip)]
     place: Option<Place>,
     #[serde(skip)]
     pub(super) stored_at: Option<Position>,
+    /// The later of its row's time and its due time, in microseconds since the Unix epoch.
+    #[serde(skip)]
+    time_us: Option<i64>,
     /// The row does not match `outbox.only` now.
     #[serde(skip)]
     is_filtered: bool,
@@ -125,6 +132,7 @@ pub async fn find(config: &Config, args: &Find) -> anyhow::Result<ExitCode> {
     let omitted = events.len().saturating_sub(args.limit as usize);
     events.drain(..omitted);
     queues::look_up(config, &mut events).await;
+    Box::pin(consumers::follow(&admin, config, &mut events)).await;
     let is_undelivered = |event: &Event| matches!(event.state, State::Pending | State::Waiting);
     let failing = if found.is_active && events.iter().any(is_undelivered) {
         local_relay_status(config).await.map(|status| status.failing).unwrap_or_default()
@@ -166,10 +174,12 @@ pub(super) async fn outstanding_events(config: &Config) -> Option<Outstanding> {
     Some(Outstanding { origin: answer.origin, read: answer.read.parse().ok()?, ids: answer.ids })
 }
 
-const HEADER: [&str; 7] = ["time", "id", "aggregate", "type", "state", "routing key", "queues"];
+const HEADER: [&str; 8] = ["time", "id", "aggregate", "type", "state", "routing key", "queues", "consumers"];
 
 pub(super) fn table(events: &[Event]) -> String {
-    Table::new(&HEADER).render(&events.iter().map(cells).collect::<Vec<_>>())
+    let columns = HEADER.len() - usize::from(events.iter().all(|event| event.consumers.is_empty()));
+    let rows: Vec<_> = events.iter().map(|event| cells(event)[..columns].to_vec()).collect();
+    Table::new(&HEADER[..columns]).render(&rows)
 }
 
 /// Formats a table of the events, followed by each distinct explanation.
@@ -179,6 +189,7 @@ fn page(events: &[Event]) -> String {
     for event in events {
         let is_alike = |other: &Event| {
             (other.state, &other.detail, &other.next_step) == (event.state, &event.detail, &event.next_step)
+                && other.consumers == event.consumers
         };
         match groups.iter_mut().find(|(first, _)| is_alike(first)) {
             Some((_, number)) => *number += 1,
@@ -192,6 +203,13 @@ fn page(events: &[Event]) -> String {
         };
         page.extend([format!("\n{which}, {}: {}\n", state_name(first), escape(&first.detail))]);
         page.extend(next_step.map(|step| format!("  next: {}\n", escape(&step))));
+        for consumer in &first.consumers {
+            let detail = if consumer.detail.is_empty() { "" } else { ": " };
+            let line =
+                format!("consumer {}, {}{detail}{}", consumer.name, consumer.state_name(), consumer.detail);
+            page.extend([format!("  {}\n", escape(&line))]);
+            page.extend(consumer.next_step.iter().map(|step| format!("    next: {}\n", escape(step))));
+        }
     }
     page
 }
@@ -206,6 +224,8 @@ fn cells(event: &Event) -> Vec<String> {
         .queues
         .as_ref()
         .map(|queues| if queues.is_empty() { "(none)".to_owned() } else { queues.join(", ") });
+    let consumers: Vec<_> =
+        event.consumers.iter().map(|at| format!("{} {}", at.name, at.state_name())).collect();
     vec![
         or_dash(event.time.as_ref().and_then(|time| Some(time.get(..19)?.to_owned() + "Z"))),
         escape_or_dash(event.message_id.as_deref()),
@@ -214,5 +234,6 @@ fn cells(event: &Event) -> Vec<String> {
         state_name(event),
         if keys.is_empty() { "-".to_owned() } else { escape(&keys.join(", ")) },
         escape_or_dash(queues.as_deref()),
+        if consumers.is_empty() { "-".to_owned() } else { escape(&consumers.join(", ")) },
     ]
 }

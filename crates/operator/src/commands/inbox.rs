@@ -1,6 +1,7 @@
 //! `postrider inbox`: inspects and maintains the inbox and the deferred messages in a consumer's database.
 
 mod deferred;
+pub(super) mod described;
 mod list;
 mod remember;
 mod rows;
@@ -9,9 +10,9 @@ mod show_deferred;
 use std::process::ExitCode;
 
 use anyhow::bail;
-use postrider_postgres::{Admin, Error, Prunable, preflight};
+use postrider_postgres::{Admin, Error, Prunable, Server, preflight};
 use postrider_relay::Quotes;
-use postrider_service::config::Config;
+use postrider_service::config::{Config, ConfigError, Consumer};
 use postrider_service::output::notice;
 
 use self::deferred::Extent;
@@ -36,7 +37,7 @@ enum Target {
 
 /// Runs a subcommand of `postrider inbox`.
 pub async fn inbox(config: &Config, command: &Inbox) -> anyhow::Result<ExitCode> {
-    let admin = &Admin::connect(&super::server(config)?.allow_pooler()).await?;
+    let admin = &Admin::connect(&server(config, command)?).await?;
     if !preflight::has_inbox(admin).await? {
         bail!(NO_INBOX);
     }
@@ -77,6 +78,21 @@ pub async fn inbox(config: &Config, command: &Inbox) -> anyhow::Result<ExitCode>
             let prunable = Prunable { older_than: *older_than, consumer: consumer.clone(), failed: *failed };
             rows::prune(admin, &prunable, *dry_run, *yes).await
         }
+    }
+}
+
+/// The database of the consumer that the command names, if the configuration describes one. Otherwise that of `postgres.url`.
+fn server(config: &Config, command: &Inbox) -> Result<Server, ConfigError> {
+    let name = match command {
+        Inbox::List { consumer, .. } | Inbox::Prune { consumer, .. } => consumer.as_ref(),
+        Inbox::Show { messages, .. } | Inbox::Retry { messages, .. } | Inbox::Discard { messages, .. } => {
+            Some(&messages.consumer)
+        }
+    };
+    let described = config.consumers.iter().find(|consumer| Some(&consumer.name) == name);
+    match described.map(Consumer::inbox_server).transpose()?.flatten() {
+        Some(server) => Ok(server.without_deadlines(super::report_wait)),
+        None => Ok(super::server(config)?.allow_pooler()),
     }
 }
 

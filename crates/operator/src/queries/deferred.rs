@@ -320,16 +320,17 @@ fn message(row: &Row) -> Message {
 }
 
 /// All names in the inbox that the commands spell like this aggregate, as `TYPE/ID`.
-///
-/// The libraries put a backslash before each slash and backslash of the type. A caller in SQL may use any name.
-fn stored_names(aggregate: &AggregateKey) -> Vec<String> {
-    let escaped = |reading: &AggregateKey| {
-        let (kind, id) = reading.parts();
-        format!("{}/{id}", kind.replace('\\', r"\\").replace('/', r"\/"))
-    };
+/// A caller in SQL may use any name.
+pub(super) fn stored_names(aggregate: &AggregateKey) -> Vec<String> {
     let (kind, id) = aggregate.parts();
     let verbatim = Some(format!("{kind}/{id}")).filter(|text| spelled_name(text) == *text);
-    aggregate.readings().iter().map(escaped).chain(verbatim).collect()
+    aggregate.readings().iter().map(escaped_name).chain(verbatim).collect()
+}
+
+/// The name that the libraries give an aggregate. They put a backslash before each slash and backslash of the type.
+pub(super) fn escaped_name(aggregate: &AggregateKey) -> String {
+    let (kind, id) = aggregate.parts();
+    format!("{}/{id}", kind.replace('\\', r"\\").replace('/', r"\/"))
 }
 
 /// Removes the escapes from a name. A name that no library would have built is returned unchanged.

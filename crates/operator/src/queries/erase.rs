@@ -1,6 +1,7 @@
 //! Removes the data of some events from the outbox, its archive and the quarantine, and makes the relays drop those that
 //! they have not stored, for `postrider erase`.
 
+mod messages;
 mod rows;
 mod scope;
 mod timers;
@@ -22,6 +23,7 @@ use crate::queries::events::EventFilter;
 use crate::queries::requests::Withdrawal;
 use crate::queries::stored_events::IS_ERASED;
 
+pub(crate) use messages::{ErasedMessage, stored_messages};
 pub use rows::{EventName, SelectedRows};
 pub use scope::Scope;
 pub use timers::SelectedTimers;

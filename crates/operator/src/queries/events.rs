@@ -361,6 +361,15 @@ pub(crate) async fn is_earlier(admin: &Admin, one: (&str, u64), other: (&str, u6
     Ok(admin.query("compare the times", Operation::Operate, &statement, &[one.0, other.0]).await?[0].get(0))
 }
 
+/// Converts a time that PostgreSQL has printed to microseconds since the Unix epoch.
+pub(crate) async fn read_time_us(admin: &Admin, time: Option<&str>) -> Result<Option<i64>, Error> {
+    let Some(time) = time else { return Ok(None) };
+    Ok(admin
+        .query("read the time", Operation::Operate, &format!("select {}", unix_us("$1")), &[time])
+        .await?[0]
+        .get(0))
+}
+
 /// An SQL expression for a time in microseconds since the Unix epoch, or NULL if it is infinite or remote.
 pub(crate) fn unix_us(time: &str) -> String {
     format!(

@@ -43,7 +43,8 @@ pub struct BoundQueue {
     pub name: String,
     /// False if the exchange may choose another queue, as a consistent-hash exchange does.
     certain: bool,
-    messages: Option<u64>,
+    /// Its messages, including those that a consumer has not acknowledged yet.
+    pub messages: Option<u64>,
     consumers: Option<u64>,
     /// It is at or near a length limit, and rejects messages there.
     pub full: bool,

@@ -19,6 +19,9 @@ pub(super) fn add(event: &mut Event, is_active: bool, failing: &[Failing]) {
         unbound.map(|route| (format!("no queue is bound for {}", route.describe()), route.binding_step()));
     let is_on_its_way = matches!(event.state, State::Pending | State::Waiting) && event.reason.is_none()
         || event.state == State::Quarantined && event.reason.is_none();
+    // Each consumer has a step of its own, and one that is failing on the event gains nothing from a replay.
+    let has_consumers = !event.consumers.is_empty();
+    event.next_step.take_if(|step| has_consumers && step.contains(REPLAY));
     let (cause, step) = match event.state {
         _ if event.next_step.is_some() => return,
         State::Pending | State::Waiting if !is_active => {
@@ -34,6 +37,7 @@ pub(super) fn add(event: &mut Event, is_active: bool, failing: &[Failing]) {
         State::Delivered | State::Discarded if !event.in_outbox || event.id.is_none() || event.replay => {
             (None, None)
         }
+        State::Delivered | State::Discarded if has_consumers => (None, None),
         State::Delivered => (
             unbound.map(|(cause, _)| cause + " now"),
             Some(format!("if a queue is not bound or was purged, fix that and run: {REPLAY} --queue NAME")),
@@ -48,7 +52,7 @@ pub(super) fn add(event: &mut Event, is_active: bool, failing: &[Failing]) {
         _ => (None, None),
     };
     event.detail.extend(cause.map(|cause| format!("; {cause}")));
-    if event.state == State::Delivered {
+    if event.state == State::Delivered && !has_consumers {
         event.detail.extend(["; ", ASK_CONSUMER]);
     }
     event.next_step = step;

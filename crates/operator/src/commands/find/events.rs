@@ -137,6 +137,7 @@ fn from_row(
     let mut event =
         Event { id: row.id.clone(), in_outbox: true, place: row.place.clone(), ..Event::default() };
     event.time = if_passed(due_us, now_us).or_else(|| row.time_us.and_then(rfc3339_us));
+    event.time_us = due_us.max(row.time_us);
     event.due_at = due_us.map(due_at);
     let aggregate = match result {
         Some(Ok(mapped)) => {

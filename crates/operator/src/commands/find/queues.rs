@@ -22,6 +22,9 @@ pub(in crate::commands) struct Route {
     /// `None` if only the quarantine table has the message.
     #[serde(skip)]
     headers: Option<Map<String, Value>>,
+    /// `None` in the same case. An additional route can have an id of its own.
+    #[serde(skip)]
+    pub(super) message_id: Option<String>,
 }
 
 impl Route {
@@ -31,13 +34,18 @@ impl Route {
             routing_key: routing_key.to_owned(),
             queues: None,
             headers: None,
+            message_id: None,
         }
     }
 
     pub(super) fn of(message: &Message) -> Self {
         let headers =
             message.headers().map(|(name, value)| (name.to_owned(), serde_json::json!(value.owned())));
-        Self { headers: Some(headers.collect()), ..Self::new(&message.exchange, message.routing_key()) }
+        Self {
+            headers: Some(headers.collect()),
+            message_id: Some(message.message_id().to_owned()),
+            ..Self::new(&message.exchange, message.routing_key())
+        }
     }
 
     pub(super) fn describe(&self) -> String {

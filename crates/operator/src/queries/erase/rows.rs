@@ -7,7 +7,7 @@ use postrider_postgres::preflight::coverage::full_xid;
 use postrider_postgres::preflight::untrusted_code::Access;
 use postrider_postgres::sql::quote::quoted;
 use postrider_postgres::{Admin, Error, RelayTarget, TableName, preflight, source};
-use postrider_relay::Role;
+use postrider_relay::{AggregateKey, Role};
 use serde::Serialize;
 use tokio_postgres::Row;
 
@@ -44,6 +44,8 @@ pub struct SelectedRows {
     pub(crate) unread_names: Vec<EventName>,
     /// The ids of the rows that `postrider.schedule` may have written.
     pub(super) timer_ids: Vec<String>,
+    /// The highest sequence number among the rows of each aggregate.
+    pub(crate) last_seqs: Vec<(AggregateKey, i64)>,
 }
 
 #[derive(Debug)]
@@ -79,7 +81,14 @@ impl SelectedRows {
             may_be_more: !backlogs.iter().all(Backlog::is_caught_up),
             has_gap: backlogs.iter().any(|backlog| backlog.has_gap),
         };
-        Ok(Self { tables, counts: BTreeMap::new(), unread, unread_names: Vec::new(), timer_ids: Vec::new() })
+        Ok(Self {
+            tables,
+            counts: BTreeMap::new(),
+            unread,
+            unread_names: Vec::new(),
+            timer_ids: Vec::new(),
+            last_seqs: Vec::new(),
+        })
     }
 
     /// Adds the rows to the counts without changing them.
@@ -87,12 +96,19 @@ impl SelectedRows {
         self.run(admin, |Table { rows, facts, .. }| format!("select {facts} {rows}")).await.map(drop)
     }
 
-    /// Deletes the rows and adds them to the counts. If a privilege for any table is missing, nothing is deleted.
-    pub async fn delete(&mut self, admin: &Admin) -> Result<(), Error> {
+    /// Fails if the role may not erase from one of the tables. It changes nothing.
+    pub async fn check_privileges(&self, admin: &Admin) -> Result<(), Error> {
         with_operator_grants(admin, query(admin, CHECK_PRIVILEGES, &[]).await).await?;
-        for table in &self.tables {
-            preflight::require_trusted_code(admin, &table.name, Access::Delete).await?;
+        for Table { name, rows, .. } in &self.tables {
+            preflight::require_trusted_code(admin, name, Access::Delete).await?;
+            let plan = query(admin, &format!("explain delete {rows}"), &[]).await;
+            plan.map_err(|error| with_table_grants(admin, error, name))?;
         }
+        Ok(())
+    }
+
+    /// Deletes the rows and adds them to the counts. Call [`Self::check_privileges`] first.
+    pub async fn delete(&mut self, admin: &Admin) -> Result<(), Error> {
         let delete = |Table { rows, facts, .. }: &Table| format!("delete {rows} returning {facts}");
         for deleted in self.run(admin, delete).await? {
             preflight::excuse_deletions(admin, &deleted).await?;
@@ -119,6 +135,13 @@ impl SelectedRows {
             let names = texts(&row, "ids").into_iter().zip(texts(&row, "types")).rev();
             self.unread_names.extend(names.map(|(id, event_type)| EventName { id, event_type }));
             self.timer_ids.extend(texts(&row, "timer_ids").into_iter().flatten());
+            for ((kind, id), seq) in texts(&row, "seq_types")
+                .into_iter()
+                .zip(texts(&row, "seq_ids"))
+                .zip(row.get::<_, Option<Vec<i64>>>("seqs").unwrap_or_default())
+            {
+                self.last_seqs.extend(kind.zip(id).map(|(kind, id)| (AggregateKey::new(&kind, &id), seq)));
+            }
             by_relation.extend(row.get::<_, Option<String>>("by_relation"));
         }
         Ok(by_relation)
@@ -133,9 +156,14 @@ async fn facts(admin: &Admin, outbox: &Outbox, backlogs: &[Backlog]) -> Result<S
     }
     let [id, event_type] = [Role::Id, Role::EventType]
         .map(|role| format!("convert_to(left({}::text, 255), 'SQL_ASCII')", outbox.part_value(role)));
+    let [kind, key] = [Role::AggregateType, Role::AggregateId]
+        .map(|role| format!("convert_to(left({}::text, 1000), 'SQL_ASCII')", outbox.part_value(role)));
+    let seq =
+        format!("substring({}::text from '^[0-9]{{1,18}}$')::bigint", outbox.part_value(Role::AggregateSeq));
     let due = outbox.due_time().filter(|_| outbox.name == TableName::default_outbox());
     Ok(format!(
-        "o.tableoid as relation, {id} as id, {event_type} as event_type, {} as xid, {} as is_unread, {} is not null as is_timer",
+        "o.tableoid as relation, {id} as id, {event_type} as event_type, {} as xid, {} as is_unread, {} is not null as is_timer,
+         {kind} as kind, {key} as key, {seq} as seq",
         full_xid("o.xmin"),
         is_unread.join(" or "),
         due.as_deref().unwrap_or("null")
@@ -152,7 +180,9 @@ fn summary(statement: &str) -> String {
            select array_agg(id) as ids, array_agg(event_type) as types
            from (select * from selected where is_unread order by xid desc, id desc limit {NAMED_MAX}) latest) named, (
            select jsonb_object_agg(relation, rows)::text as by_relation
-           from (select relation, count(*) as rows from selected group by relation) each_relation) relations"
+           from (select relation, count(*) as rows from selected group by relation) each_relation) relations, (
+           select array_agg(kind) as seq_types, array_agg(key) as seq_ids, array_agg(seq) as seqs
+           from (select kind, key, max(seq) as seq from selected where seq > 0 group by kind, key) each_aggregate) numbers"
     )
 }
 

@@ -92,7 +92,8 @@ impl Scope {
         self.relays.iter().any(|relay| relay.slot == slot && relay.has_tables)
     }
 
-    pub(super) fn slots(&self) -> Vec<String> {
+    /// The names of the relays to which the erasure applies.
+    pub(crate) fn slots(&self) -> Vec<String> {
         self.relays.iter().map(|relay| relay.slot.clone()).collect()
     }
 }

@@ -1,5 +1,6 @@
 //! `postrider find`, and the commands that resolve what it finds. All of them run with the operator's role.
 
+mod consumers;
 mod decisions;
 mod erase;
 mod extended;
