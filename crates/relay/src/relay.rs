@@ -3,6 +3,7 @@
 mod drain;
 mod intake;
 mod output;
+mod pause;
 mod snapshot;
 
 use std::time::Duration;
@@ -14,6 +15,8 @@ use crate::outbox::FollowedTable;
 use crate::publish::{Broker, PublishResult, Scheduler};
 use crate::quarantine::Quarantine;
 use crate::quarantine::task::{TaskId, TaskResult};
+
+use pause::Pause;
 
 pub use output::Output;
 pub use snapshot::{NotReadyReason, Snapshot};
@@ -50,6 +53,7 @@ pub struct Relay {
     quarantine: Quarantine,
     reporter: AckReporter,
     transaction: Transaction,
+    pause: Option<Pause>,
     draining: bool,
     /// See [`Self::prepare_session_end`].
     is_session_ending: bool,
@@ -76,6 +80,7 @@ impl Relay {
             quarantine: Quarantine::new(settings.spill_bytes),
             reporter: AckReporter::new(settings.report_every),
             transaction: Transaction::default(),
+            pause: None,
             draining: false,
             is_session_ending: false,
             polled_at: Duration::ZERO,
@@ -118,6 +123,7 @@ impl Relay {
         self.cx.telemetry.stuck = StuckEvents::default();
         self.cx.buffer = BufferUsage { events: 0, bytes: 0, last_progress: now.mono };
         self.transaction = Transaction::default();
+        self.pause = None;
         self.is_session_ending = false;
         if self.draining {
             self.reporter.report_at_once();
@@ -147,15 +153,16 @@ impl Relay {
     }
 
     /// Whether the caller may pass another frame. This is false while the buffer is full, while the quarantine
-    /// index is loading, and once a drain needs no more frames. One event may exceed the byte limit.
+    /// index is loading, during a pause, and once a drain needs no more frames. One event may exceed the byte limit.
     pub fn accepting(&self) -> bool {
-        self.wants_frames() && !self.is_full() && self.quarantine.covers_next_event()
+        self.wants_frames() && self.pause.is_none() && !self.is_full() && self.quarantine.covers_next_event()
     }
 
     /// Returns the next output to execute. After `None`, nothing is left to do until the next input or the
     /// [`deadline`](Self::deadline).
     pub fn next_output(&mut self, now: Now) -> Option<Output> {
         self.polled_at = now.mono;
+        self.advance_pause(now.mono);
         if let Some(output) = self.next_report(now) {
             return Some(output);
         }
@@ -168,7 +175,8 @@ impl Relay {
         let withhold_open = !self.wants_frames();
         // The position of a backfill can lie after events that it must precede, and the table is read by position.
         let may_spill = !self.draining && !self.mapper.is_backfill();
-        let is_ending = self.draining || self.is_session_ending;
+        let is_ending = self.draining || self.is_session_ending || self.pause.is_some();
+        let is_quiet = self.is_quiet();
         let Self { cx, scheduler, quarantine, .. } = self;
         scheduler.wake(now.mono);
         loop {
@@ -178,7 +186,7 @@ impl Relay {
             if let Some((id, task)) = quarantine.next_task(cx, scheduler, now.mono, is_ending) {
                 return Some(Output::Task(id, task));
             }
-            if let Some(window) = scheduler.next_window(cx, now.mono, withhold_open) {
+            if !is_quiet && let Some(window) = scheduler.next_window(cx, now.mono, withhold_open) {
                 return Some(Output::Publish(window));
             }
             // Building a window can reveal undeliverable events or make a probe due, which takes another pass.
@@ -204,7 +212,8 @@ impl Relay {
     /// The [`Now::mono`] time at which to call [`Self::next_output`] again if no input arrives.
     pub fn deadline(&self) -> Option<Duration> {
         let deadlines = [
-            self.scheduler.deadline(&self.cx),
+            self.scheduler.deadline(&self.cx).filter(|_| !self.is_quiet()),
+            self.pause_end(),
             self.reporter.deadline(),
             self.quarantine.deadline(self.polled_at),
         ];

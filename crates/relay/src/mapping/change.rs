@@ -1,10 +1,12 @@
 //! Classifies each change of a transaction as an event, an operator request, metadata, or something to
 //! ignore.
 
-use crate::mapping::{EventRow, Mapping, Settings, TableRoute};
+use crate::mapping::replay::Redirect;
+use crate::mapping::{EventRow, Mapping, Settings, TableRoute, UnmappableRow};
 use crate::marking::KeyColumns;
+use crate::message::Message;
 use crate::outbox::{
-    Command, Decision, Described, FollowedTable, OperatorRequest, Relation, RelationName, Relations,
+    Command, Decision, Described, FollowedTable, OperatorRequest, PauseRequest, Relation, RelationName, Relations,
 };
 use crate::pgoutput::{DecodeError, Decoded, Position, decode};
 
@@ -19,6 +21,8 @@ pub enum Item {
     Decision(Decision),
     /// An operator's request that starts or cancels replays.
     ReplayControl,
+    /// An operator's request that the relay pauses.
+    Pause(PauseRequest),
     /// An invalid request, with the error text.
     BadCommand(String),
     /// A change that is only counted.
@@ -65,6 +69,7 @@ impl Item {
             | Item::Command(_)
             | Item::Decision(_)
             | Item::ReplayControl
+            | Item::Pause(_)
             | Item::BadCommand(_)
             | Item::SkippedTable(_) => true,
         }
@@ -162,6 +167,11 @@ impl Mapper {
         self.mapping.keys.extend(keys);
     }
 
+    /// Returns the copy of a message that a replay would send to `exchange`, or to `queue` if that is the default exchange.
+    pub fn redirect(&self, message: Message, exchange: &str, queue: Option<&str>) -> Result<Message, UnmappableRow> {
+        self.mapping.label_replayed(Ok(message), Redirect { exchange: Some(exchange), queue })
+    }
+
     /// Decodes and maps a [`crate::Frame::Change`]. The caller advances `position` only after a row change.
     pub fn map_change(&mut self, frame: &[u8], position: Position) -> Result<Item, DecodeError> {
         Ok(match decode(frame)? {
@@ -187,6 +197,7 @@ impl Mapper {
                     Ok(OperatorRequest::Decision(decision)) => Item::Decision(decision),
                     Ok(OperatorRequest::Replay(replay)) => Item::Event(self.mapping.replay(replay, position)),
                     Ok(OperatorRequest::ReplayControl) => Item::ReplayControl,
+                    Ok(OperatorRequest::Pause(request)) => Item::Pause(request),
                     Err(why) => Item::BadCommand(why),
                 },
                 Some(Relation::Other) => self

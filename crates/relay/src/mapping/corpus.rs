@@ -133,7 +133,7 @@ fn transcript(recording: &[u8], settings: Settings) -> String {
                         format!("{index} {}", describe_error(&refused))
                     }
                     Item::Command(command) => format!("{index} command {command:?}"),
-                    Item::ReplayControl => format!("{index} replay control"),
+                    Item::ReplayControl | Item::Pause(_) => format!("{index} replay control"),
                     Item::SkippedTable(_) => format!("{index} ignored other_table"),
                     Item::BadCommand(why) => format!("{index} no command: {why}"),
                     Item::Ignored(ignored) if change.is_row() => {

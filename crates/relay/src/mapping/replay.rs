@@ -25,9 +25,9 @@ pub(crate) struct ReplayOrigin {
 
 /// Where a replay sends its events instead of their own routes.
 #[derive(Clone, Copy, Default)]
-struct Redirect<'a> {
-    exchange: Option<&'a str>,
-    queue: Option<&'a str>,
+pub(super) struct Redirect<'a> {
+    pub(super) exchange: Option<&'a str>,
+    pub(super) queue: Option<&'a str>,
 }
 
 impl Mapping {
@@ -81,7 +81,7 @@ impl Mapping {
     }
 
     /// Adds the replay header and applies the redirection, if any.
-    fn label_replayed(&self, result: RouteResult, redirect: Redirect<'_>) -> RouteResult {
+    pub(super) fn label_replayed(&self, result: RouteResult, redirect: Redirect<'_>) -> RouteResult {
         let labeled = result.and_then(|message| {
             let mut headers = HeaderTable::default();
             message.headers().for_each(|(name, value)| headers.push(name, value));

@@ -74,6 +74,17 @@ pub(crate) struct Replay {
     pub(crate) messages: Option<usize>,
 }
 
+/// A request that the relay pauses where it reads it.
+#[derive(Clone, Debug, Deserialize, PartialEq, Eq)]
+pub struct PauseRequest {
+    /// The request's `id` in `postrider.command`.
+    #[serde(skip)]
+    pub(crate) id: i64,
+    pub(crate) slot: String,
+    /// The length of the pause in milliseconds.
+    pub(crate) ms: u64,
+}
+
 /// A parsed row of the command table.
 #[derive(Debug)]
 pub(crate) enum OperatorRequest {
@@ -82,6 +93,7 @@ pub(crate) enum OperatorRequest {
     Replay(Replay),
     /// `start_replay` only supplies an id, and `cancel_replay` is read from the table as a [`StoredRequest`].
     ReplayControl,
+    Pause(PauseRequest),
 }
 
 /// A request that was read from the table instead of the stream.
@@ -214,6 +226,11 @@ impl CommandLayout {
         let id = text(self.id, "id")?.parse().map_err(|_| "its id is not a number".to_owned())?;
         let verb = match text(self.verb, "verb")? {
             "start_replay" | "cancel_replay" => return Ok(OperatorRequest::ReplayControl),
+            "pause" => {
+                let request = serde_json::from_str(text(self.argument, "argument")?)
+                    .map_err(|e| format!("the argument of request {id} cannot be read: {e}"))?;
+                return Ok(OperatorRequest::Pause(PauseRequest { id, ..request }));
+            }
             "replay" => {
                 // serde's error is dropped because it may quote the payload.
                 let replay = serde_json::from_str(text(self.argument, "argument")?);
@@ -255,7 +272,7 @@ mod tests {
                 Ok(command)
             }
             OperatorRequest::Replay(replay) => Err(format!("a replay for {}", replay.slot)),
-            OperatorRequest::ReplayControl => Err("a request about replays".to_owned()),
+            OperatorRequest::ReplayControl | OperatorRequest::Pause(_) => Err("a request about replays".to_owned()),
         }
     }
 

@@ -109,8 +109,9 @@ impl Relay {
                 let ack = acks.track()?;
                 self.quarantine.on_streamed_decision(&mut self.cx, decision, ack);
             }
+            Item::Pause(request) if request.slot == settings.slot => self.begin_pause(&request)?,
             // These requests are for another relay.
-            Item::Event(_) | Item::Command(_) | Item::Decision(_) => self.count_ignored(Ignored::Command),
+            Item::Event(_) | Item::Command(_) | Item::Decision(_) | Item::Pause(_) => self.count_ignored(Ignored::Command),
             Item::ReplayControl => self.quarantine.on_replay_control(),
             Item::BadCommand(why) => {
                 telemetry.notify(Notice::BadCommand { position, why });

@@ -18,6 +18,7 @@ mod limits;
 mod network;
 mod order;
 mod pacing;
+mod pause;
 mod pipelining;
 mod quarantine;
 mod replays;

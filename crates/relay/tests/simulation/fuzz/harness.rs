@@ -89,7 +89,7 @@ fn map(corpus: &Corpus, input: &[Step], seen: &mut BTreeSet<String>) {
             Ok(Item::Event(EventRow { result: Err(refused), .. })) => format!("refused: {}", refused.reason),
             Ok(Item::Decision(_)) => "decision".to_owned(),
             Ok(Item::Command(command)) => format!("command: {}", command.verb.as_str()),
-            Ok(Item::ReplayControl) => "replay control".to_owned(),
+            Ok(Item::ReplayControl | Item::Pause(_)) => "replay control".to_owned(),
             Ok(Item::SkippedTable(_)) => "ignored: other_table".to_owned(),
             Ok(Item::BadCommand(_)) => "no command".to_owned(),
             Ok(Item::Ignored(ignored)) => format!("ignored: {}", ignored.as_str()),
