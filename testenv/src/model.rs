@@ -15,10 +15,12 @@
 //! | `lifecycle`, `reference` | The model |
 //! | `generate`, `pairs` | Chooses and simplifies sequences, and counts the [`Pairs`] of steps that they cover |
 //! | `rollout` | The steps and the model of a [`Rollout`], in which outbox tables come and go |
+//! | `joining` | A [`Joining`], in which a consumer starts with the history under traffic |
 //! | `driver` | Performs the steps and compares the system with the model |
 
 mod driver;
 mod generate;
+mod joining;
 mod lifecycle;
 mod pairs;
 mod reference;
@@ -32,12 +34,13 @@ use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::{Context as _, Result, ensure};
 
-use self::driver::{Clusters, Driver, RolloutDriver};
+use self::driver::{Clusters, Driver, JoiningDriver, RolloutDriver};
 use self::reference::{Model, Wait};
 use self::step::{Shape, Step};
 use crate::LIMIT;
 
 pub use generate::Generator;
+pub use joining::{Disturbance, Joining};
 pub use pairs::Pairs;
 pub use rollout::Rollout;
 pub use step::Sequence;
@@ -108,7 +111,7 @@ pub struct Runner {
     pub patience: Duration,
     /// The time that is reserved for each step between the scheduling of an event and its due time.
     step_time: Duration,
-    /// Whether a sequence ends with a run of `postrider verify`.
+    /// Whether a sequence ends with runs of `postrider verify` and `postrider consumers start`.
     pub verifies: bool,
     /// The races of all sequences so far.
     pub races: Races,
@@ -169,6 +172,17 @@ impl Runner {
             state = after;
         }
         driver.finish().await
+    }
+
+    /// Runs a joining.
+    pub async fn join(&mut self, joining: &Joining) -> Result<()> {
+        let run = async {
+            let driver =
+                JoiningDriver::start(&self.clusters, &self.amqp_url, &self.binary, joining, self.patience)
+                    .await?;
+            Box::pin(driver.run()).await
+        };
+        run.await.with_context(|| format!("run {joining}"))
     }
 
     /// Removes steps and settings for as long as the last step still fails, or until `limit` has passed.
@@ -246,7 +260,11 @@ impl Runner {
         if self.verifies
             && matches!(outcome, Outcome::Passed)
             && (due.is_none() || !has_raced)
-            && let Err(error) = driver.verify(&models[0]).await
+            && let Err(error) = Box::pin(async {
+                driver.verify(&models[0]).await?;
+                driver.start_consumer(&models[0], &self.amqp_url).await
+            })
+            .await
         {
             outcome =
                 Outcome::Failed(Failure { sequence: sequence.clone(), difference: format!("{error:#}") });

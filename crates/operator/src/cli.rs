@@ -24,7 +24,7 @@ use clap_complete::Shell;
 use postrider_postgres::{AdvanceTo, SlotOptions};
 use postrider_service::output::color::Color;
 
-pub use consumers::{ApplyArgs, Consumers};
+pub use consumers::{ApplyArgs, Consumers, StartArgs};
 pub(crate) use events::{Erase, EventFilter, Find, Verify};
 pub use inbox::{Inbox, MessageSelection};
 pub use parked::{Parked, Selection};

@@ -17,6 +17,7 @@ pub mod inbox_rows;
 pub mod replay;
 pub(crate) mod requests;
 pub mod scheduled;
+pub(crate) mod starts;
 pub(crate) mod stored_events;
 pub(crate) mod table_sample;
 mod unread;

@@ -11,7 +11,7 @@ mod tests;
 use std::process::ExitCode;
 
 use clap::Parser;
-use postrider_operator::cli::{Cli, Command};
+use postrider_operator::cli::{Cli, Command, Consumers};
 use postrider_operator::commands;
 use postrider_postgres::{Error, Server};
 use postrider_service::config::{ConfigError, Loaded, Sources};
@@ -88,7 +88,10 @@ fn start_configured(cli: Cli) -> anyhow::Result<ExitCode> {
 }
 
 fn runtime_for(command: &Command) -> std::io::Result<Runtime> {
-    if matches!(command, Command::Replay { .. } | Command::Verify(_)) {
+    if matches!(
+        command,
+        Command::Replay { .. } | Command::Verify(_) | Command::Consumers(Consumers::Start(_))
+    ) {
         // Behind a pooler, a replay prints while a transaction is open. A stopped terminal or a full pipe blocks the main
         // thread, so the connections and their heartbeats run on another.
         return Builder::new_multi_thread().worker_threads(1).enable_all().build();

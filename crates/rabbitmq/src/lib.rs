@@ -54,6 +54,7 @@ pub use tools::inspect::{
 };
 pub use tools::parking::{ParkedMessage, ParkingError, ParkingQueue, SendBackTo};
 pub use tools::topology::exchange_type::{current_type, exchange_type};
+pub use tools::topology::history::{bind_topology, purge_topology};
 pub use tools::topology::length::{QueueLength, queue_length};
 pub use tools::topology::unbind::unbind_topology;
 pub use tools::topology::{

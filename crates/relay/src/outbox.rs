@@ -14,9 +14,9 @@ mod timestamp;
 
 pub(crate) use column_type::ColumnType;
 pub use columns::{Columns, Role, Source};
+pub use command::PauseRequest;
 pub use command::{Command, Decision, OperatorAction, Request};
 pub(crate) use command::{OperatorRequest, Replay, StoredRequest};
-pub use command::PauseRequest;
 pub use epoch::EpochUnit;
 pub use erasure::Erasures;
 pub(crate) use erasure::EventIdentity;

@@ -6,6 +6,8 @@
 mod commands;
 mod compare;
 mod database;
+mod history;
+mod joining;
 mod own_table;
 mod queues;
 mod races;
@@ -34,6 +36,7 @@ use crate::process::seed;
 use crate::relay::{Program, Relay};
 use crate::{LIMIT, Source, Sql, eventually};
 
+pub(super) use self::joining::JoiningDriver;
 pub(super) use self::rollout::RolloutDriver;
 pub(super) use database::Clusters;
 

@@ -53,7 +53,7 @@ pub(super) struct Event {
     aggregate: Aggregate,
     route: Route,
     pub(super) has_row: bool,
-    is_malformed: bool,
+    pub(super) is_malformed: bool,
     /// The row has the value that `outbox.only` selects.
     is_live: bool,
     is_filtered: bool,

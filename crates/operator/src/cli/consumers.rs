@@ -2,12 +2,14 @@
 
 use clap::{Args, Subcommand};
 
-use super::non_empty;
+use super::{non_empty, time};
 
 #[derive(Debug, Subcommand)]
 pub enum Consumers {
     /// Create the queues, inboxes and privileges of the consumers in the configuration
     Apply(ApplyArgs),
+    /// Create a new consumer's queue, send it the retained events, and then bind it
+    Start(StartArgs),
     /// Delete the record of a consumer that the configuration no longer describes
     Forget {
         /// The consumer's name
@@ -27,4 +29,17 @@ pub struct ApplyArgs {
     /// Print what would be done, including the grants and permissions
     #[arg(long)]
     pub(crate) dry_run: bool,
+}
+
+#[derive(Debug, Args)]
+pub struct StartArgs {
+    /// The consumer's name
+    #[arg(value_parser = non_empty())]
+    pub(crate) name: String,
+    /// Also send rows that do not match `outbox.only`, for example because a status column has changed
+    #[arg(long)]
+    pub(crate) include_filtered: bool,
+    /// How long the relay or the broker may make no progress
+    #[arg(long, value_name = "SECONDS", default_value_t = 60, value_parser = time::seconds)]
+    pub(crate) wait: u64,
 }

@@ -4,13 +4,15 @@ use clap::Args;
 
 use super::events::EventFilter;
 use super::{Output, WaitArgs, amqp_name};
-use crate::queries::replay::ReplayTo;
 
 #[derive(Debug, Args)]
 pub struct Replay {
-    /// Publish to this queue only, whatever its bindings
+    /// Publish to this queue only, and only the events that it is bound for
     #[arg(long, value_name = "NAME", value_parser = amqp_name, conflicts_with = "exchange")]
     pub(crate) queue: Option<String>,
+    /// A pattern with which that queue is bound, if no consumer's description gives it (repeatable)
+    #[arg(long, value_name = "PATTERN", requires = "queue", conflicts_with = "exchange")]
+    pub(crate) bind: Vec<String>,
     /// Publish to this exchange instead of the configured one
     #[arg(long, value_name = "NAME", value_parser = amqp_name)]
     pub(crate) exchange: Option<String>,
@@ -27,14 +29,4 @@ pub struct Replay {
     // Must be last: clap applies its help heading to all later arguments.
     #[command(flatten)]
     pub(crate) filter: EventFilter,
-}
-
-impl Replay {
-    pub(crate) fn destination(&self) -> ReplayTo<'_> {
-        match (&self.queue, &self.exchange) {
-            (Some(queue), _) => ReplayTo::Queue(queue),
-            (None, Some(exchange)) => ReplayTo::Exchange(exchange),
-            (None, None) => ReplayTo::OwnRoute,
-        }
-    }
 }

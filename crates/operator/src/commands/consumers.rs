@@ -3,6 +3,7 @@
 mod apply;
 mod grants;
 mod permissions;
+mod start;
 
 use std::process::ExitCode;
 
@@ -18,6 +19,7 @@ use crate::cli::Consumers;
 pub async fn consumers(config: &Config, command: &Consumers) -> anyhow::Result<ExitCode> {
     match command {
         Consumers::Apply(args) => Box::pin(apply::apply(config, args)).await,
+        Consumers::Start(args) => Box::pin(start::start(config, args)).await,
         Consumers::Forget { name } => forget(config, name).await,
     }
 }

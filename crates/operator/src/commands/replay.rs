@@ -1,6 +1,7 @@
 //! `postrider replay`: asks the relay to publish outbox rows again with their original ids.
 
-mod choice;
+pub(super) mod choice;
+mod destination;
 mod submission;
 mod window;
 
@@ -16,6 +17,7 @@ use postrider_service::output::{notice, print, print_json};
 use serde::Serialize;
 
 use self::choice::Choice;
+use self::destination::Destination;
 use self::submission::{Interruption, Submission};
 use self::window::Window;
 use super::{connect_to_relay, exit_code, selection};
@@ -33,6 +35,8 @@ struct ResultJson {
     events: usize,
     /// The number of rows skipped because they do not match `outbox.only`.
     filtered: usize,
+    /// The number of events skipped because the queue is not bound for them.
+    unbound: usize,
     /// The number of events skipped because `scheduled cancel` has cancelled them.
     withdrawn: usize,
     /// The number of events skipped because an operator has discarded them.
@@ -74,9 +78,10 @@ pub async fn replay(config: &Config, replay: &Replay) -> anyhow::Result<ExitCode
     let target = selection::target(config, replay.filter.table.as_ref())?;
     let admin = connect_to_relay(config, Intent::UseTables).await?;
     preflight::require_set_up(&admin).await?;
-    let (choice, output) = Box::pin(choice::choose(&admin, &target, config, replay)).await?;
+    let destination = Destination::find(&admin, config, replay).await?;
+    let (choice, output) = Box::pin(choice::choose(&admin, &target, config, replay, &destination)).await?;
     if !choice.plan.is_empty() && !replay.dry_run {
-        return send(&admin, &target, config, replay, choice, output).await;
+        return send(&admin, &target, config, replay, destination.to(), choice, output).await;
     }
     if replay.output.json {
         print_json(&output)?;
@@ -100,6 +105,7 @@ async fn send(
     target: &RelayTarget,
     config: &Config,
     replay: &Replay,
+    to: ReplayTo<'_>,
     Choice { plan, decisions, mut problems }: Choice,
     mut output: ResultJson,
 ) -> anyhow::Result<ExitCode> {
@@ -109,7 +115,7 @@ async fn send(
     let wait = replay.waiting.limit();
     let id = queries::start_replay(admin, target.slot()).await?;
     let mut submission = Submission::new(admin, target, id, window, wait.unwrap_or(SUBMIT_TIMEOUT))?;
-    let mut interruption = submission.submit(&plan, replay.destination()).await?;
+    let mut interruption = submission.submit(&plan, to).await?;
     (output.asked, output.end_lsn) = (submission.asked, Some(submission.end.to_string()));
     output.missing = submission.rows as u64 - submission.asked;
     let mut parked = Vec::new();
@@ -124,12 +130,14 @@ async fn send(
             (output.scheduled, output.dropped) = (Some(submission.scheduled), Some(submission.dropped));
         }
         output.settled = Some(interruption.is_none());
-        parked = queries::parked_replay_rows(admin, target, before, id).await?;
-        output.parked = Some(parked.iter().map(|(_, events)| events).sum());
         output.unrouted = Some(submission.unrouted);
     }
+    if wait.is_some() || interruption == Some(Interruption::Refused) {
+        parked = queries::parked_replay_rows(admin, target, before, id).await?;
+        output.parked = Some(parked.iter().map(|(_, events)| events).sum());
+    }
     output.cancelled = interruption == Some(Interruption::Cancelled);
-    if !output.cancelled && !decisions.revive(admin, target.slot(), replay.destination(), id).await? {
+    if !output.cancelled && !decisions.revive(admin, target.slot(), to, id).await? {
         notice(
             "replays without --id will still skip the discarded events; postrider init allows operators to record their revival",
         );
@@ -137,15 +145,17 @@ async fn send(
     if replay.output.json {
         print_json(&output)?;
     }
-    // These problems can also accompany an interruption.
-    problems.extend(explain_parked(&parked, replay.destination()));
     problems.extend(explain_unsent(&output, &submission));
     match interruption {
         Some(interruption) => {
             problems.push(explain(admin, target, &submission, interruption, plan.len()).await);
         }
-        None => problems.extend(conclude(&output, &submission, replay, problems.is_empty())?),
+        None => {
+            let is_complete = problems.is_empty() && parked.is_empty();
+            problems.extend(conclude(&output, &submission, replay, is_complete)?);
+        }
     }
+    problems.extend(explain_parked(&parked, to));
     Ok(report(&problems))
 }
 
@@ -201,11 +211,17 @@ async fn window(admin: &Admin, target: &RelayTarget, config: &Config) -> anyhow:
 fn explain_parked(parked: &[(String, u64)], to: ReplayTo<'_>) -> Option<String> {
     let events: u64 = parked.iter().map(|(_, events)| events).sum();
     let is_refused = parked.iter().any(|(reason, _)| reason == Reason::ChannelClosed.as_str());
-    let hint = if is_refused && matches!(to, ReplayTo::Queue(_)) {
-        "; --queue requires the relay's write permission on amq.default. Grant it, then run: postrider quarantine retry \
-         --reason channel_closed"
-    } else {
-        ""
+    let retry = "then run: postrider quarantine retry --reason channel_closed";
+    let hint = match to {
+        ReplayTo::Queue(_) if is_refused => {
+            format!("; --queue requires the relay's write permission on amq.default. Grant it, {retry}")
+        }
+        ReplayTo::Exchange(name) if is_refused => {
+            format!(
+                "; the exchange {name:?} must exist, and the relay needs write permission on it. Correct that, {retry}"
+            )
+        }
+        _ => String::new(),
     };
     (events > 0).then(|| {
         format!("{} could not be delivered: see postrider quarantine list{hint}", count(events, "event"))
@@ -296,6 +312,9 @@ async fn explain(
         Interruption::Cancelled => {
             format!("the replay was cancelled: {submitted}. The relay drops those that it has not sent yet")
         }
+        Interruption::Refused => format!(
+            "the replay has stopped because RabbitMQ refuses its destination: {submitted}. Repeat the command when that is corrected"
+        ),
         Interruption::Stalled if left > 0 => format!(
             "the replay has stopped because the relay makes no progress: {submitted}. The relay still sends the \
              submitted events, unless you run postrider replay --cancel. See postrider status, then repeat the command"

@@ -4,7 +4,10 @@ use std::collections::HashSet;
 
 use postrider_postgres::quarantine::spellings::canonical_uuid;
 use postrider_postgres::{Admin, RelayTarget, TableName};
-use postrider_relay::{AggregateKey, EventRow, Frame, Item, KeyColumns, Mapper, MappingSettings, Position};
+use postrider_relay::{
+    AggregateKey, EventRow, Frame, Item, KeyColumns, Mapper, MappingSettings, Message, Position,
+    UnmappableRow,
+};
 use postrider_service::config::{Config, ConfigError, build};
 use postrider_service::output::notice;
 
@@ -115,6 +118,16 @@ impl RowMapper {
     /// Makes [`Self::map`] return the keys of these tables' rows.
     pub(super) fn set_key_columns(&mut self, keys: Vec<KeyColumns>) {
         self.0.set_key_columns(keys);
+    }
+
+    /// See [`Mapper::redirect`].
+    pub(super) fn redirect(
+        &self,
+        message: Message,
+        exchange: &str,
+        queue: Option<&str>,
+    ) -> Result<Message, UnmappableRow> {
+        self.0.redirect(message, exchange, queue)
     }
 
     /// Returns the row's event, or `None` if the relay would ignore the row.

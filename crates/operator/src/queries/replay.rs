@@ -6,6 +6,8 @@
 
 pub(crate) mod control;
 pub(crate) mod decisions;
+pub(crate) mod history;
+pub(crate) mod reader;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -51,6 +53,17 @@ pub(crate) async fn plan_replay_of(
     columns: &Columns,
     filter: &EventFilter,
 ) -> Result<ReplayPlan, Error> {
+    let outboxes = outboxes_with_ids(admin, target, columns, filter).await?;
+    ReplayPlan::read(admin, outboxes, |outbox| filter.condition(outbox, columns)).await
+}
+
+/// Describes the outbox tables, and fails if the events of one cannot be sent again with their ids.
+async fn outboxes_with_ids(
+    admin: &Admin,
+    target: &RelayTarget,
+    columns: &Columns,
+    filter: &EventFilter,
+) -> Result<Vec<Outbox>, Error> {
     let outboxes = searchable_outboxes(admin, target, columns, filter).await?;
     if let Some(outbox) = outboxes.iter().find(|outbox| outbox.part(Role::Id).is_none()) {
         let what = format!("the table {} has no column for outbox.id", outbox.name);
@@ -58,7 +71,7 @@ pub(crate) async fn plan_replay_of(
             so consumers would treat replayed events as new ones";
         return Err(FatalProblem::new(Reason::MissingColumn, what, why).into());
     }
-    ReplayPlan::read(admin, outboxes, |outbox| filter.condition(outbox, columns)).await
+    Ok(outboxes)
 }
 
 /// Submits some rows of the plan in one transaction, and returns the number that still existed. `id` comes from
@@ -255,6 +268,16 @@ impl ReplayPlan {
             .await?;
         let rows = (first..).zip(&rows).filter(|(index, _)| !self.is_removed[*index]);
         Ok(rows.map(|(index, row)| RowLocation::read(index, row)).collect())
+    }
+
+    /// Leaves out the row at this place.
+    pub(crate) fn remove(&mut self, index: usize) {
+        self.len -= usize::from(!std::mem::replace(&mut self.is_removed[index], true));
+    }
+
+    /// How many messages of the row at this place may be sent.
+    pub(crate) fn message_limit(&self, index: usize) -> usize {
+        self.message_limits.get(&index).copied().unwrap_or(usize::MAX)
     }
 
     /// Returns the ids of the selected rows.

@@ -3,6 +3,7 @@
 //! All existing objects are checked before any is created, so a conflict leaves the broker unchanged.
 
 pub(crate) mod exchange_type;
+pub(crate) mod history;
 pub(crate) mod length;
 mod plan;
 pub(crate) mod unbind;

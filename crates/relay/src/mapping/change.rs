@@ -6,7 +6,8 @@ use crate::mapping::{EventRow, Mapping, Settings, TableRoute, UnmappableRow};
 use crate::marking::KeyColumns;
 use crate::message::Message;
 use crate::outbox::{
-    Command, Decision, Described, FollowedTable, OperatorRequest, PauseRequest, Relation, RelationName, Relations,
+    Command, Decision, Described, FollowedTable, OperatorRequest, PauseRequest, Relation, RelationName,
+    Relations,
 };
 use crate::pgoutput::{DecodeError, Decoded, Position, decode};
 
@@ -168,7 +169,12 @@ impl Mapper {
     }
 
     /// Returns the copy of a message that a replay would send to `exchange`, or to `queue` if that is the default exchange.
-    pub fn redirect(&self, message: Message, exchange: &str, queue: Option<&str>) -> Result<Message, UnmappableRow> {
+    pub fn redirect(
+        &self,
+        message: Message,
+        exchange: &str,
+        queue: Option<&str>,
+    ) -> Result<Message, UnmappableRow> {
         self.mapping.label_replayed(Ok(message), Redirect { exchange: Some(exchange), queue })
     }
 

@@ -272,7 +272,9 @@ mod tests {
                 Ok(command)
             }
             OperatorRequest::Replay(replay) => Err(format!("a replay for {}", replay.slot)),
-            OperatorRequest::ReplayControl | OperatorRequest::Pause(_) => Err("a request about replays".to_owned()),
+            OperatorRequest::ReplayControl | OperatorRequest::Pause(_) => {
+                Err("a request about replays".to_owned())
+            }
         }
     }
 

@@ -111,7 +111,9 @@ impl Relay {
             }
             Item::Pause(request) if request.slot == settings.slot => self.begin_pause(&request)?,
             // These requests are for another relay.
-            Item::Event(_) | Item::Command(_) | Item::Decision(_) | Item::Pause(_) => self.count_ignored(Ignored::Command),
+            Item::Event(_) | Item::Command(_) | Item::Decision(_) | Item::Pause(_) => {
+                self.count_ignored(Ignored::Command)
+            }
             Item::ReplayControl => self.quarantine.on_replay_control(),
             Item::BadCommand(why) => {
                 telemetry.notify(Notice::BadCommand { position, why });

@@ -203,13 +203,7 @@ impl Consumer {
     /// Whether its bindings select a message. An exchange to which the relay does not publish is taken to be bound to those of
     /// the relay, so that only the routing key counts.
     pub fn receives(&self, config: &Config, exchange: &str, routing_key: &str) -> bool {
-        let bound = self.exchange.as_deref().unwrap_or_else(|| config.rabbitmq.fixed_exchange());
-        if exchange != bound && config.publishes_to(bound) {
-            return false;
-        }
-        let ignores_keys = bound == config.rabbitmq.fixed_exchange()
-            && matches!(&*config.rabbitmq.exchange_type, "fanout" | "headers");
-        ignores_keys || self.bind.iter().any(|pattern| matches_topic(pattern, routing_key))
+        config.routes_to(self.exchange.as_deref(), &self.bind, exchange, routing_key)
     }
 
     /// The connection settings of its inbox, if that is in a database of its own.
@@ -242,6 +236,23 @@ impl Config {
             .filter_map(|route| route.exchange.as_ref())
             .map(|name| name.constant());
         routes.map(|route| route.rabbitmq.exchange.constant()).chain(of_tables)
+    }
+
+    /// [`Consumer::receives`] for a queue that has these patterns on the exchange `bound`, or else on the relay's.
+    pub fn routes_to(
+        &self,
+        bound: Option<&str>,
+        patterns: &[String],
+        exchange: &str,
+        routing_key: &str,
+    ) -> bool {
+        let bound = bound.unwrap_or_else(|| self.rabbitmq.fixed_exchange());
+        if exchange != bound && self.publishes_to(bound) {
+            return false;
+        }
+        let ignores_keys = bound == self.rabbitmq.fixed_exchange()
+            && matches!(&*self.rabbitmq.exchange_type, "fanout" | "headers");
+        ignores_keys || patterns.iter().any(|pattern| matches_topic(pattern, routing_key))
     }
 
     fn publishes_to(&self, exchange: &str) -> bool {

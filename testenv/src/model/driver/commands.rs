@@ -75,7 +75,7 @@ impl Driver<'_> {
     ) -> Result<Finished> {
         let deployment = &self.deployments[name as usize];
         let destination = match mode {
-            Replay::ToQueue => format!("--queue {}", deployment.queues.name(Route::Placed.word())),
+            Replay::ToQueue => format!("--queue {} --bind #", deployment.queues.name(Route::Placed.word())),
             Replay::ToExchange => format!("--exchange {}", deployment.queues.name(AUDIT)),
             Replay::Plain | Replay::DuringUpdate | Replay::DuringVacuum => String::new(),
         };

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use futures_util::future::try_join_all;
-use testenv::model::{Failure, Generator, Pairs, Races, Rollout, Runner, Sequence};
+use testenv::model::{Failure, Generator, Joining, Pairs, Races, Rollout, Runner, Sequence};
 use testenv::{RabbitMq, RabbitMqOptions, Source};
 use xtask::cli::ModelArgs;
 use xtask::workspace;
@@ -23,7 +23,8 @@ pub(crate) async fn run(root: &Path, arguments: ModelArgs) -> Result<()> {
         Some(path) => path.canonicalize().with_context(|| format!("find {}", path.display()))?,
         None => workspace::build_relay(root)?,
     };
-    let broker = RabbitMq::start(RabbitMqOptions::default()).await?;
+    let plugins = vec!["rabbitmq_consistent_hash_exchange"];
+    let broker = RabbitMq::start(RabbitMqOptions { plugins, ..RabbitMqOptions::default() }).await?;
     let start = async || {
         let mut runner = Runner::start(&binary, &broker.guest_url()).await?;
         runner.patience = Duration::from_secs(arguments.patience);
@@ -41,7 +42,7 @@ pub(crate) async fn run(root: &Path, arguments: ModelArgs) -> Result<()> {
     Ok(())
 }
 
-/// Runs generated sequences, each followed by a rollout, and returns how many have failed.
+/// Runs generated sequences, each followed by a rollout and a joining, and returns how many have failed.
 async fn explore(runners: Vec<Runner>, arguments: &ModelArgs) -> Result<usize> {
     let seed = arguments.seed.unwrap_or_else(|| fastrand::u64(..1 << 32));
     println!("model: seed {seed}, {} minutes", arguments.minutes);
@@ -66,6 +67,10 @@ async fn explore(runners: Vec<Runner>, arguments: &ModelArgs) -> Result<usize> {
             if !roll_out(&mut runner, &Rollout::generate(seed.wrapping_add(number), source)).await {
                 failures.set(failures.get() + 1);
             }
+            if let Err(error) = runner.join(&Joining::generate(seed.wrapping_add(number))).await {
+                println!("\nfailed to {error:#}\n");
+                failures.set(failures.get() + 1);
+            }
         }
         anyhow::Ok(runner.races)
     };
@@ -78,7 +83,9 @@ async fn explore(runners: Vec<Runner>, arguments: &ModelArgs) -> Result<usize> {
     for (case, steps) in generator.borrow().undetermined() {
         println!("{steps:>9}  {case}");
     }
-    println!("{failures} of {sequences} sequences and as many rollouts failed with --seed {seed}");
+    println!(
+        "{failures} of {sequences} sequences and as many rollouts and joinings failed with --seed {seed}"
+    );
     Ok(failures)
 }
 

@@ -77,6 +77,7 @@ const WEEKLY: &[&str] = &[
     // These tests use many events. CI lists a small quarantine, measures the relay's memory with a few large rows, and stops a
     // relay under a steady load.
     "postrider/real quarantine::list_and_show::extended::large_list",
+    "postrider/real inbox::history::extended::a_long_history",
     "postrider/faults relay::memory::extended::broker_outage",
     "postrider/faults relay::memory::extended::large_transaction",
     "postrider/faults relay::sigterm::extended::a_stop_during_a_backlog",

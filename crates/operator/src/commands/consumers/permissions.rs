@@ -37,10 +37,21 @@ pub(super) async fn apply(config: &Config, dry_run: bool) -> anyhow::Result<Sett
         let result = permit(&api, &relay, user, needs, dry_run).await;
         result.with_context(|| format!("set the permissions of the RabbitMQ user {user:?}"))?;
     }
-    if let Some((user, password)) = api.login() {
+    Ok(with_login(settings, Some(&api)))
+}
+
+/// The settings with which queues can be declared.
+pub(super) async fn settings(config: &Config) -> anyhow::Result<Settings> {
+    let mut settings = build::publisher(config)?;
+    "postrider consumers".clone_into(&mut settings.connection_name);
+    Ok(with_login(settings, administrator(config).await?.as_ref()))
+}
+
+fn with_login(mut settings: Settings, api: Option<&Management>) -> Settings {
+    if let Some((user, password)) = api.and_then(Management::login) {
         settings.endpoints = settings.endpoints.into_iter().map(|it| it.for_user(user, password)).collect();
     }
-    Ok(settings)
+    settings
 }
 
 /// The management API, if its URL has the login of an administrator.

@@ -9,14 +9,16 @@ use postrider_service::output::table::count;
 use postrider_service::output::{notice, print};
 
 use super::ResultJson;
+use super::destination::Destination;
 use crate::cli::Replay;
 use crate::commands::backfill::APPROXIMATE_ORDER;
 use crate::commands::inbox::quoted_list;
 use crate::commands::selection::{self, RowMapper, WantedIds};
 use crate::queries;
 use crate::queries::events::{EventFilter, OutboxRow};
-use crate::queries::replay::ReplayPlan;
-use crate::queries::replay::decisions::{Decisions, Route, RoutesOf};
+use crate::queries::replay::decisions::{Decisions, RoutesOf};
+use crate::queries::replay::reader::PlanReader;
+use crate::queries::replay::{ReplayPlan, ReplayTo};
 
 /// The events that a replay sends.
 pub(super) struct Choice {
@@ -32,6 +34,7 @@ pub(super) async fn choose(
     target: &RelayTarget,
     config: &Config,
     replay: &Replay,
+    destination: &Destination<'_>,
 ) -> anyhow::Result<(Choice, ResultJson)> {
     let filter = selection::resolve(admin, target, &replay.filter).await?;
     let mut plan = queries::plan_replay_of(admin, target, &config.outbox.columns(), &filter).await?;
@@ -43,7 +46,9 @@ pub(super) async fn choose(
         }
         _ => 0,
     };
-    let decisions = apply_decisions(admin, target, config, replay, &mut plan).await?;
+    let (unbound, on_extra_routes) = apply_bindings(admin, config, destination, &mut plan).await?;
+    let are_named = !replay.filter.id.is_empty();
+    let decisions = apply_decisions(admin, target, config, &mut plan, destination.to(), are_named).await?;
     if decisions.named() > 0 {
         notice(&format!(
             "--id names {}, which the replay sends after all",
@@ -57,13 +62,14 @@ pub(super) async fn choose(
         warn_about_dropped_timers(admin, target).await?;
     }
     if !replay.output.json {
-        print_skipped(filtered, &decisions)?;
+        print_skipped(filtered, unbound, &decisions)?;
     }
     let has_period = filter.ids.is_empty() && (filter.since.is_some() || filter.until.is_some());
     let since = filter.since.as_deref().unwrap_or("-infinity");
     let output = ResultJson {
         events: plan.len(),
         filtered,
+        unbound,
         withdrawn: decisions.withdrawn,
         discarded: decisions.discarded,
         unsent_ids: ids_outside(&plan, &filter).await?,
@@ -77,6 +83,12 @@ pub(super) async fn choose(
         problems.push(
             "cannot send the period's published events, because outbox.delete_published has deleted their rows".to_owned(),
         );
+    }
+    if on_extra_routes > 0 {
+        problems.push(format!(
+            "cannot send {} that the queue gets through an additional route, which only a replay without --queue takes",
+            count(on_extra_routes as u64, "event")
+        ));
     }
     Ok((Choice { plan, decisions, problems }, output))
 }
@@ -102,8 +114,10 @@ fn describe_problems(output: &ResultJson, absent_ids: &[String]) -> Vec<String> 
         ));
     }
     if !skipped_ids.is_empty() {
-        problems
-            .push(format!("cannot send {}: cancelled, or excluded by outbox.only", quoted_list(skipped_ids)));
+        problems.push(format!(
+            "cannot send {}: cancelled, or excluded by outbox.only or the queue's bindings",
+            quoted_list(skipped_ids)
+        ));
     }
     if let Some(time) = &output.pruned_until {
         problems.push(format!(
@@ -113,38 +127,81 @@ fn describe_problems(output: &ResultJson, absent_ids: &[String]) -> Vec<String> 
     problems
 }
 
-async fn apply_decisions(
+/// Removes the events that the queue is not bound for, and those that it gets only through an additional route, which a
+/// redirected replay does not take. Returns the number of each.
+async fn apply_bindings(
+    admin: &Admin,
+    config: &Config,
+    destination: &Destination<'_>,
+    plan: &mut ReplayPlan,
+) -> anyhow::Result<(usize, usize)> {
+    if !destination.has_bindings() {
+        return Ok((0, 0));
+    }
+    let mut mapper = RowMapper::new(MappingSettings { only: Vec::new(), ..build::mapping(config) });
+    let mut progress = Progress::begin("events compared with the bindings", plan.len() as u64);
+    let (mut reader, mut examined, mut unbound, mut on_extra_routes) = (PlanReader::new(plan), 0, 0, 0);
+    // The relay quarantines the copy of a row that gives no route, so that it is reported.
+    let is_bound = |message: Result<&Message, &UnmappableRow>| match route_of(message) {
+        (Some(exchange), Some(key)) => destination.receives(exchange, key),
+        _ => true,
+    };
+    while let Some(rows) = reader.next(admin, plan, |_| "null".to_owned(), |_| ()).await? {
+        examined += rows.len() as u64;
+        for row in rows {
+            let Some(event) = mapper.map(&row.row, Position::default(), 0)? else { continue };
+            match messages_of(&event).position(is_bound) {
+                Some(0) => continue,
+                Some(_) => on_extra_routes += 1,
+                None => unbound += 1,
+            }
+            plan.remove(row.index);
+        }
+        progress.set_done(examined);
+    }
+    Ok((unbound, on_extra_routes))
+}
+
+/// Removes the cancelled events, and the discarded ones unless they `are_named`.
+pub(in crate::commands) async fn apply_decisions(
     admin: &Admin,
     target: &RelayTarget,
     config: &Config,
-    replay: &Replay,
     plan: &mut ReplayPlan,
+    to: ReplayTo<'_>,
+    are_named: bool,
 ) -> anyhow::Result<Decisions> {
     let mut mapper = RowMapper::new(MappingSettings { only: Vec::new(), ..build::mapping(config) });
     let mut routes = |row: &OutboxRow| {
         let event = mapper.map(row, Position::default(), 0).ok().flatten();
-        event.as_ref().map(routes_of).unwrap_or_default()
+        let routes = event.iter().flat_map(messages_of).map(route_of);
+        routes.map(|(exchange, key)| (exchange.map(str::to_owned), key.map(str::to_owned))).collect()
     };
     let routes: Option<RoutesOf<'_>> = if config.routes.is_empty() { None } else { Some(&mut routes) };
     let mut progress = Progress::begin("events checked for decisions", plan.len() as u64);
-    let (to, are_named) = (replay.destination(), !replay.filter.id.is_empty());
     Ok(Decisions::apply(admin, target, plan, to, are_named, routes, &mut |done| progress.set_done(done))
         .await?)
 }
 
-fn routes_of(event: &EventRow) -> Vec<Route> {
+/// The messages of an event in sending order.
+pub(in crate::commands) fn messages_of(
+    event: &EventRow,
+) -> impl Iterator<Item = Result<&Message, &UnmappableRow>> {
     let (first, further) = match &event.result {
         Ok(mapped) => (Ok(&mapped.message), &mapped.further),
         Err(refused) => (Err(refused), &refused.further),
     };
-    let route = |result: Result<&Message, &UnmappableRow>| match result {
-        Ok(message) => (Some(message.exchange.to_string()), Some(message.routing_key().to_owned())),
-        Err(UnmappableRow { message, .. }) => (
-            message.exchange.as_deref().map(str::to_owned),
-            message.routing_key.as_deref().map(str::to_owned),
-        ),
-    };
-    std::iter::once(first).chain(further.iter().rev().map(Result::as_ref)).map(route).collect()
+    std::iter::once(first).chain(further.iter().rev().map(Result::as_ref))
+}
+
+/// The exchange and the routing key of a message, as far as its row gives them.
+pub(in crate::commands) fn route_of<'a>(
+    message: Result<&'a Message, &'a UnmappableRow>,
+) -> (Option<&'a str>, Option<&'a str>) {
+    match message {
+        Ok(message) => (Some(&message.exchange), Some(message.routing_key())),
+        Err(UnmappableRow { message, .. }) => (message.exchange.as_deref(), message.routing_key.as_deref()),
+    }
 }
 
 async fn warn_about_dropped_timers(admin: &Admin, target: &RelayTarget) -> anyhow::Result<()> {
@@ -157,11 +214,18 @@ async fn warn_about_dropped_timers(admin: &Admin, target: &RelayTarget) -> anyho
     Ok(())
 }
 
-fn print_skipped(filtered: usize, Decisions { withdrawn, discarded, .. }: &Decisions) -> anyhow::Result<()> {
+fn print_skipped(
+    filtered: usize,
+    unbound: usize,
+    Decisions { withdrawn, discarded, .. }: &Decisions,
+) -> anyhow::Result<()> {
     if filtered > 0 {
         print(&format!(
             "rows skipped by outbox.only: {filtered} (add --include-filtered to publish them)\n"
         ))?;
+    }
+    if unbound > 0 {
+        print(&format!("rows skipped because the queue is not bound for them: {unbound}\n"))?;
     }
     if *withdrawn > 0 {
         print(&format!("rows skipped because their events are cancelled: {withdrawn}\n"))?;

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use postrider_postgres::{Admin, RelayTarget, preflight};
-use postrider_relay::Lsn;
+use postrider_relay::{Lsn, Reason};
 use postrider_service::output::progress::Progress;
 use postrider_service::signals::Signals;
 
@@ -13,6 +13,11 @@ use crate::queries::replay::{ReplayPlan, ReplayTo};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
+/// The most events that are submitted one at a time to find out whether the broker accepts the destination.
+const PROBES_MAX: u64 = 20;
+/// How long the other events wait for the result of such an event.
+const PROBE_WAIT: Duration = Duration::from_secs(10);
+
 /// Why a replay ended early.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Interruption {
@@ -20,6 +25,8 @@ pub(super) enum Interruption {
     Stalled,
     /// A signal or `replay --cancel` ended it.
     Cancelled,
+    /// The broker has refused the first event's destination.
+    Refused,
 }
 
 /// A running replay.
@@ -78,11 +85,18 @@ impl<'a> Submission<'a> {
     }
 
     /// Submits the rows of the plan as the window has room for them.
+    ///
+    /// If the replay is redirected, the first event goes alone. The relay's permissions are unknown here, and
+    /// it would quarantine every event for a destination that the broker refuses.
     pub(super) async fn submit(
         &mut self,
         plan: &ReplayPlan,
         to: ReplayTo<'_>,
     ) -> anyhow::Result<Option<Interruption>> {
+        let mut probe_after = None;
+        if !matches!(to, ReplayTo::OwnRoute) && queries::has_active_relay(self.admin, self.target).await? {
+            probe_after = Some(preflight::source_end(self.admin, self.target.slot()).await?);
+        }
         let mut progress = Progress::begin("requests submitted", plan.len() as u64);
         let (mut pages, mut page, mut sizes) = (0..plan.pages(), Vec::new(), Vec::new());
         while self.rows < plan.len() {
@@ -92,7 +106,7 @@ impl<'a> Submission<'a> {
                 page = plan.page(number).await?;
                 sizes = plan.sizes(self.admin, &page).await?;
             }
-            let events = self.window.room_for(&sizes);
+            let events = if probe_after.is_some() { 1 } else { self.window.room_for(&sizes) };
             if events > 0 {
                 let rows: Vec<_> = page.drain(..events).collect();
                 self.asked +=
@@ -104,6 +118,13 @@ impl<'a> Submission<'a> {
                 self.last_progress = Instant::now();
                 progress.set_done(self.asked);
             }
+            if let Some(before) = probe_after.filter(|_| self.rows < plan.len()) {
+                match self.probe(before).await? {
+                    Err(interruption) => return Ok(Some(interruption)),
+                    Ok(is_accepted) if is_accepted || self.asked >= PROBES_MAX => probe_after = None,
+                    Ok(_) => {}
+                }
+            }
             if let Some(interruption) =
                 self.poll(if events > 0 { Duration::ZERO } else { POLL_INTERVAL }).await?
             {
@@ -111,6 +132,27 @@ impl<'a> Submission<'a> {
             }
         }
         Ok(None)
+    }
+
+    /// Waits for the submitted events, and returns whether the relay has published one. It may have stored them instead.
+    async fn probe(&mut self, before: Lsn) -> anyhow::Result<Result<bool, Interruption>> {
+        let began = Instant::now();
+        while self.done < self.asked && self.confirmed < self.end {
+            // A full queue can take any time.
+            if began.elapsed() >= PROBE_WAIT.min(self.timeout / 2) {
+                return Ok(Ok(true));
+            }
+            if let Some(interruption) = self.poll(POLL_INTERVAL).await? {
+                return Ok(Err(interruption));
+            }
+        }
+        let parked = queries::parked_replay_rows(self.admin, self.target, before, self.id).await?;
+        if parked.iter().any(|(reason, _)| reason == Reason::ChannelClosed.as_str()) {
+            return Ok(Err(Interruption::Refused));
+        }
+        let (scheduled, cancelled) =
+            queries::unsent_replay_rows(self.admin, self.target.slot(), self.id).await?;
+        Ok(Ok(self.asked > scheduled + cancelled + parked.iter().map(|(_, events)| events).sum::<u64>()))
     }
 
     /// Waits until the relay has read all requests and has none of their events left to send.

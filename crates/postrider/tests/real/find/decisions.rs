@@ -278,7 +278,7 @@ async fn a_replay_leaves_out_only_the_discarded_route_of_an_event() -> Result<()
             drain(&env.queue).await?.into_iter().map(|delivery| delivery.routing_key).collect();
         assert_eq!(keys, ["order.placed", "order.second"], "{change}");
     }
-    expect(&operator, &format!("replay --since 2h --queue {}", env.queue.name()), 0).await?;
+    expect(&operator, &format!("replay --since 2h --queue {} --bind #", env.queue.name()), 0).await?;
     assert_eq!(delivered_ids(&env).await?.len(), 1);
     relay.expect_drain().await
 }

@@ -1,7 +1,8 @@
 //! `replay --queue` and `quarantine retry --remap`.
 
-use anyhow::Result;
-use testenv::consumer::{Queue, QueueKind, Value};
+use anyhow::{Result, ensure};
+use testenv::consumer::{Queue, QueueKind, Value, drain};
+use testenv::process::{Account, WorkDir};
 
 use super::{emit, operator, wait_found};
 use crate::support::{LIMIT, TestEnv, expect};
@@ -14,17 +15,57 @@ async fn a_replay_can_select_a_type_and_reach_one_queue() -> Result<()> {
     let ids = [emit(&env, "1", "placed", "").await?, emit(&env, "1", "paid", "").await?];
     env.wait_messages(&ids).await?;
     let name = env.scope.named("billing");
-    let (_, stderr) = expect(&operator, &format!("replay --all --queue {name}"), 1).await?;
+    let (_, stderr) = expect(&operator, &format!("replay --all --queue {name}"), 2).await?;
+    assert!(stderr.contains("--bind") && stderr.contains("--id"), "{stderr}");
+    let (_, stderr) = expect(&operator, &format!("replay --all --queue {name} --bind #"), 1).await?;
     assert!(stderr.contains(&format!("the queue {name:?} does not exist")), "{stderr}");
 
     let billing = Queue::declare(&env.scope.amqp_url(), &name, QueueKind::Classic, &[]).await?;
-    expect(&operator, &format!("replay --type paid --queue {name}"), 0).await?;
+    expect(&operator, &format!("replay --type paid --queue {name} --bind order.*"), 0).await?;
     let delivery = billing.wait_take(LIMIT).await?;
     assert_eq!(delivery.message_id(), ids[1]);
     assert_eq!(delivery.headers["postrider_exchange"], Value::Text(env.name().to_owned()));
     assert_eq!(delivery.headers["postrider_routing_key"], Value::Text("order.paid".to_owned()));
     assert!(billing.take().await?.is_none());
     env.expect_empty_queue().await?;
+    relay.expect_drain().await
+}
+
+#[tokio::test]
+async fn a_replay_to_a_queue_sends_only_what_the_queue_is_bound_for() -> Result<()> {
+    let env = TestEnv::new("replay bindings").await?;
+    let operator = operator(&env).await?;
+    let mut relay = env.start_relay().await?;
+    let secret = env.text("select postrider.emit('customer', '1', 'bank_details', '{}')::text").await?;
+    let ids = [emit(&env, "1", "placed", "").await?, emit(&env, "1", "paid", "").await?];
+    env.wait_acknowledged().await?;
+    let name = env.scope.named("analytics");
+    let queue = Queue::declare(&env.scope.amqp_url(), &name, QueueKind::Classic, &[]).await?;
+    let directory = WorkDir::create("replay-bindings", Account::current())?;
+    directory.write(
+        "described.toml",
+        &format!("[[consumer]]\nname = {name:?}\nbind = ['order.*']\ninbox = false"),
+    )?;
+    let described = format!("--config {}", directory.folder().join("described.toml").display());
+    let expect_replay = async |options: &str, code, expected: &[String]| {
+        expect(&operator, &format!("replay --queue {name} {options}"), code).await?;
+        let arrived: Vec<_> = drain(&queue).await?.iter().map(|one| one.message_id().to_owned()).collect();
+        ensure!(arrived == expected, "{options}: {arrived:?}");
+        Ok(())
+    };
+
+    expect_replay("--all --bind order.*", 0, &ids).await?;
+    expect_replay(&format!("--all {described}"), 0, &ids).await?;
+    expect_replay(&format!("--all {described} --bind *.paid --bind customer.*"), 0, &ids[1..]).await?;
+    expect_replay(&format!("--id {secret} {described}"), 1, &[]).await?;
+    // The database's record applies if the configuration lacks the section.
+    env.execute(&format!(
+        "insert into postrider.consumer (slot, name, queue, bindings, has_inbox)
+         values ('{}', 'analytics', '{name}', '{{order.*}}', false)",
+        env.name()
+    ))
+    .await?;
+    expect_replay("--all", 0, &ids).await?;
     relay.expect_drain().await
 }
 
@@ -39,8 +80,15 @@ async fn a_replay_that_the_relay_may_not_publish_prints_a_fix_that_works() -> Re
     let mut relay = env.start_relay().await?;
     let id = emit(&env, "1", "placed", "").await?;
     env.wait_message(&id).await?;
+    env.execute("select postrider.emit('order', n::text, 'paid', '{}') from generate_series(1, 185) n")
+        .await?;
+    env.wait_acknowledged().await?;
+    env.queue.purge().await?;
 
-    let (_, stderr) = expect(&env.admin, &format!("replay --all --queue {}", env.queue.name()), 1).await?;
+    let (_, stderr) =
+        expect(&env.admin, &format!("replay --all --queue {} --bind #", env.queue.name()), 1).await?;
+    assert!(stderr.contains("the first 1 of 186 events was submitted"), "{stderr}");
+    assert_eq!(env.rows().await?.len(), 1);
     let (cause, retry) = stderr.split_once("then run: postrider ").unwrap_or_default();
     assert!(cause.contains("write permission on amq.default"), "{stderr}");
     scope.ctl().set_permissions(scope.vhost(), &user, [&own, ".*", "^$"]).await?;

@@ -61,6 +61,10 @@ async fn follow_procedure(env: &TestEnv, reports: &Scope) -> Result<()> {
         .output()
         .await?;
     ensure!(output.status.success(), "{output:?}");
+    // The list also has the invoice, for which the queue is not bound.
+    let listed = std::fs::read_to_string(directory.folder().join("events.csv"))?.lines().skip(1).count();
+    let replayed = format!("send {} events again", listed - 1);
+    ensure!(String::from_utf8_lossy(&output.stdout).contains(&replayed), "{listed} are listed: {output:?}");
     Ok(())
 }
 
@@ -101,6 +105,11 @@ async fn the_events_of_a_period_are_handled_again_once_and_in_order() -> Result<
     emit(&env, "'order', '2'", "unnumbered", "null", after).await?;
     emit(&env, "'order', '3'", "untouched", "1", before).await?;
     emit(&env, "'invoice', '4'", "unbound", "null", after).await?;
+    env.execute(
+        "select postrider.schedule('order', '6', 'reminder', '{}', now() + interval '1 s');
+         select postrider.schedule('order', '6', 'reminder', '{}', now() + interval '1 day')",
+    )
+    .await?;
     // The libraries escape both separators in the name of this aggregate.
     env.execute(&format!(
         r#"select postrider.emit('App\Order/v2', '5', 'changed', '"escaped"', aggregate_seq => 1,

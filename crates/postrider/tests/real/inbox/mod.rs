@@ -5,6 +5,7 @@ mod deferred;
 mod end_to_end;
 mod fixture;
 mod handling_again;
+mod history;
 mod parked_interruptions;
 mod parked_refusals;
 mod parked_retry;

@@ -2,8 +2,8 @@
 
 mod extended {
     use anyhow::{Context as _, Result, bail, ensure};
-    use testenv::model::{Generator, Pairs, Rollout, Runner};
-    use testenv::{Scope, Source};
+    use testenv::model::{Disturbance, Generator, Joining, Pairs, Rollout, Runner};
+    use testenv::{RabbitMq, RabbitMqOptions, Scope, Source};
 
     /// Each file has a sequence that once failed.
     const SEQUENCES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/real/model/sequences");
@@ -56,6 +56,35 @@ mod extended {
             runner.roll_out(&Rollout::generate(seed, source)).await?;
         }
         Ok(())
+    }
+
+    async fn join(joinings: impl IntoIterator<Item = Joining>) -> Result<()> {
+        let plugins = vec!["rabbitmq_consistent_hash_exchange"];
+        let broker = RabbitMq::start(RabbitMqOptions { plugins, ..RabbitMqOptions::default() }).await?;
+        let mut runner = Runner::start(env!("CARGO_BIN_EXE_postrider"), &broker.guest_url()).await?;
+        for joining in joinings {
+            runner.join(&joining).await?;
+        }
+        Ok(())
+    }
+
+    #[tokio::test]
+    async fn a_new_consumer_gets_the_history_first_under_traffic() -> Result<()> {
+        use Disturbance::{Kill, Takeover, TakeoverInPause};
+        join([
+            Joining { source: Source::Wal, has_partitions: true, disturbances: vec![Takeover, Kill] },
+            Joining {
+                source: Source::Polling,
+                has_partitions: false,
+                disturbances: vec![Takeover, TakeoverInPause],
+            },
+        ])
+        .await
+    }
+
+    #[tokio::test]
+    async fn more_new_consumers_get_the_history_first() -> Result<()> {
+        join((0..8).map(Joining::generate)).await
     }
 
     #[tokio::test]

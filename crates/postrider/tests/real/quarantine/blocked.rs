@@ -53,7 +53,7 @@ async fn a_replay_that_the_broker_refuses_does_not_hold_the_slot_back() -> Resul
     relay.expect_drain().await?;
     env.wait_slot_free().await?;
     // The command's user may write to the default exchange, but the relay's user may not.
-    expect(&env.admin, &format!("replay --all --no-wait --queue {}", env.queue.name()), 0).await?;
+    expect(&env.admin, &format!("replay --all --no-wait --queue {} --bind #", env.queue.name()), 0).await?;
     let (user, own, ctl) = (env.scope.named("user"), format!("^{}$", env.name()), env.scope.ctl());
     ctl.add_user(&user, "br0ker-secret").await?;
     ctl.set_permissions(env.scope.vhost(), &user, [&own, &own, "^$"]).await?;

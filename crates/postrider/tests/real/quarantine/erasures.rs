@@ -28,7 +28,7 @@ async fn a_stopped_relay_drops_the_erased_events_when_it_starts() -> Result<()> 
         emit(&env, "ada", more).await?;
     }
     let (erased, kept) = (emit(&env, "bob", "").await?, emit(&env, "bob", "").await?);
-    let command = format!("replay --aggregate order/ada --queue {} --no-wait", env.queue.name());
+    let command = format!("replay --aggregate order/ada --queue {} --bind # --no-wait", env.queue.name());
     expect(&env.admin, &command, 0).await?;
     env.execute("delete from postrider.outbox").await?;
 

@@ -158,7 +158,10 @@ mod extended {
         let files = [Path::new(DIST).join("compose.yaml")];
         let mut relay = servers.up(&files).await?;
         let events = try_header(&servers).await?;
-        servers.program(&files, "init")?.expect(&["replay", "--all", "--queue", "events"]).await?;
+        servers
+            .program(&files, "init")?
+            .expect(&["replay", "--all", "--queue", "events", "--bind", "#"])
+            .await?;
         // By default, RabbitMQ 4 drops a message after 20 deliveries.
         for _ in 0..25 {
             eventually("the message to be in the queue", LIMIT, async || {

@@ -1,0 +1,57 @@
+//! Starts a described consumer with the history that a sequence has left, and compares its queue with `find`, which the last step
+//! has compared with the model.
+
+use anyhow::{Result, ensure};
+use serde_json::Value;
+
+use super::Driver;
+use super::database::OPERATOR;
+use crate::consumer::{Queue, drain};
+use crate::model::reference::Model;
+use crate::model::step::{RelayName, Route};
+use crate::process::{Account, WorkDir};
+
+impl Driver<'_> {
+    pub(in crate::model) async fn start_consumer(&self, model: &Model, amqp_url: &str) -> Result<()> {
+        let relay = model.relay(RelayName::First);
+        if !relay.is_caught_up() {
+            return Ok(());
+        }
+        let (name, route) = (self.deployments[0].queues.name("history"), Route::Placed.word());
+        let folder = WorkDir::create("history", Account::current())?;
+        folder.write(
+            "history.toml",
+            &format!("[[consumer]]\nname = '{name}'\nbind = ['{route}']\ninbox = false"),
+        )?;
+        let operator = self.program(RelayName::First, OPERATOR);
+        let found = operator.expect(&["find", "--all", "--json", "--limit", "10000"]).await?;
+        let mut found: Vec<Value> = serde_json::from_str(&found)?;
+        found.retain(|event| event["replay"] != true);
+        let operator = operator.argument("--config").argument(folder.folder().join("history.toml"));
+        let output = operator.output(&["consumers", "start", &name, "--include-filtered"]).await?;
+        let queue = Queue::existing(amqp_url, &name);
+        if output.code != Some(0) {
+            let is_malformed = model.events.values().any(|event| event.has_row && event.is_malformed);
+            ensure!(is_malformed && output.stderr.contains("Correct its row"), "start a consumer: {output}");
+            return queue.delete().await;
+        }
+        let arrived = drain(&queue).await?;
+        queue.delete().await?;
+        // A binding also lets the relay deliver what it has stored. Those messages do not count.
+        let history: Vec<_> =
+            arrived.iter().filter(|one| one.routing_key == name).map(|one| one.message_id()).collect();
+        for event in found {
+            let copies = history.iter().filter(|id| event["id"] == **id).count();
+            let is_bound = event["event_type"] == route && event["in_outbox"] == true;
+            let allowed = match event["state"].as_str() {
+                _ if !is_bound => 0..=0,
+                Some("scheduled" | "cancelled") => 0..=0,
+                Some("delivered") if event["due_at"].is_null() => 1..=1,
+                // `replay --id` revives a discarded event, and a stored timer is left to the relay.
+                _ => 0..=1,
+            };
+            ensure!(allowed.contains(&copies), "the history has {copies} copies of {event:#}");
+        }
+        Ok(())
+    }
+}
