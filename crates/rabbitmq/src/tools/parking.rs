@@ -116,10 +116,13 @@ impl ParkingQueue {
             return Ok(None);
         }
         if self.unseen().is_none() {
-            match (self.reader.is_full(), self.needs_refresh()) {
-                (true, true) => self.reader.copy_held().await?,
-                (true, false) => self.reader.forget_held(),
-                (false, _) => {}
+            if self.needs_refresh() {
+                if self.reader.is_full() {
+                    self.reader.copy_held().await?;
+                }
+            } else if self.reader.is_full() || self.reader.is_crowded() {
+                self.reader.forget_held().await?;
+                self.cursor = 0;
             }
             self.reader.fetch(self.remaining.into()).await?;
         }

@@ -1,10 +1,8 @@
 //! Holds the first messages of a queue unacknowledged, and replaces messages by fresh copies.
 //!
-//! Messages are read with one consumer rather than with `basic.get`. A quorum queue treats each `basic.get` as a
-//! separate consumer and requeues different consumers' messages in any order.
-//!
-//! AMQP limits deliveries only by their number, so the consumer asks for a few at a time and is then cancelled. It returns under
-//! the same tag, which a quorum queue takes for the same consumer.
+//! AMQP limits deliveries only by their number, so each consumer asks for a few messages and is then cancelled. `basic.get` would
+//! spoil the order, because a quorum queue treats each call as a consumer and requeues messages by consumer. It takes up to 32
+//! consumers in the order of their tags, so the tags ascend, and further consumers get another channel.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -34,7 +32,8 @@ const REQUEUE_TIMEOUT: Duration = Duration::from_secs(1);
 const STEP: u16 = 4;
 /// No further messages are requested once the held ones take this much memory.
 const HELD_BYTES: usize = 16 << 20;
-const CONSUMER_TAG: &str = "postrider parked";
+/// How many consumers of one channel may leave messages to be requeued.
+const CONSUMERS_MAX: usize = 28;
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -47,8 +46,13 @@ pub(super) struct Reader {
     held: BTreeMap<u64, ParkedMessage>,
     /// Their size, without those whose copies the queue has refused.
     held_bytes: usize,
-    /// The number of further unacknowledged messages, whose content was dropped.
-    forgotten: usize,
+    /// Whether `channel` has further unacknowledged messages, whose content was dropped.
+    has_forgotten: bool,
+    /// Earlier channels that have such messages.
+    retired: Vec<Channel>,
+    /// The number of consumers so far, and of those that may have unacknowledged messages on `channel`.
+    consumers: u64,
+    unsettled_consumers: usize,
     /// During a refresh, the number of messages in the queue that precede the first copy.
     unread_originals: Option<usize>,
     /// The timeout of each request.
@@ -73,7 +77,10 @@ impl Reader {
             is_quorum: false,
             held: BTreeMap::new(),
             held_bytes: 0,
-            forgotten: 0,
+            has_forgotten: false,
+            retired: Vec::new(),
+            consumers: 0,
+            unsettled_consumers: 0,
             unread_originals: None,
             timeout: limit,
         })
@@ -86,6 +93,15 @@ impl Reader {
     /// Whether the held messages must be copied or forgotten before more are read.
     pub(super) fn is_full(&self) -> bool {
         self.held_bytes >= HELD_BYTES
+    }
+
+    /// Whether the channel has so many consumers that their messages could be requeued out of order.
+    pub(super) fn is_crowded(&self) -> bool {
+        self.is_quorum && self.unsettled_consumers >= CONSUMERS_MAX && !self.is_settled()
+    }
+
+    fn is_settled(&self) -> bool {
+        self.held.is_empty() && !self.has_forgotten
     }
 
     /// Whether some messages have been moved to the tail, so that only [`refresh`](Self::refresh) restores the order.
@@ -149,12 +165,12 @@ impl Reader {
         if count == 0 {
             return Ok(0);
         }
-        // A quorum queue counts the messages that the consumer already has.
-        let unsettled = if self.is_quorum { before + self.forgotten } else { 0 };
-        let prefetch = count.saturating_add(u16::try_from(unsettled).unwrap_or(u16::MAX));
-        self.request(self.channel.basic_qos(prefetch, BasicQosOptions::default())).await?;
-        let (queue, options) = (self.queue.clone(), BasicConsumeOptions::default());
-        let consume = self.channel.basic_consume(queue, CONSUMER_TAG.into(), options, FieldTable::default());
+        self.consumers += 1;
+        self.unsettled_consumers = if self.is_settled() { 1 } else { self.unsettled_consumers + 1 };
+        self.request(self.channel.basic_qos(count, BasicQosOptions::default())).await?;
+        let (tag, options) = (format!("parked-{:020}", self.consumers), BasicConsumeOptions::default());
+        let consume =
+            self.channel.basic_consume(self.queue.clone(), tag.into(), options, FieldTable::default());
         let mut consumer = self.request(consume).await?;
         for _ in 0..count {
             let Some(delivery) = self.receive(&mut consumer).await? else { break };
@@ -209,10 +225,16 @@ impl Reader {
         Ok(())
     }
 
-    /// Drops the content of the held messages. They return to the queue when the channel is closed.
-    pub(super) fn forget_held(&mut self) {
-        self.forgotten += std::mem::take(&mut self.held).len();
+    /// Drops the content of the held messages, which return to the queue at the end. Delivery tags can then start again.
+    pub(super) async fn forget_held(&mut self) -> Result<(), ParkingError> {
+        self.has_forgotten |= !std::mem::take(&mut self.held).is_empty();
         self.held_bytes = 0;
+        if self.is_crowded() {
+            let channel = self.broker.confirm_channel_within(self.timeout).await?;
+            self.retired.push(std::mem::replace(&mut self.channel, channel));
+            self.has_forgotten = false;
+        }
+        Ok(())
     }
 
     /// Begins a refresh with the held messages. Those whose copies the queue refuses stay held.
@@ -302,7 +324,7 @@ impl Reader {
     /// the `others` remain.
     pub(super) async fn wait_until_settled(&self, others: u32) -> Result<(), ParkingError> {
         let deadline = Instant::now() + CLOSE_TIMEOUT;
-        while self.held.is_empty() && self.forgotten == 0 && Instant::now() < deadline {
+        while self.is_settled() && self.retired.is_empty() && Instant::now() < deadline {
             let asked = Instant::now();
             if self.declare_passively().await?.consumer_count() <= others && asked.elapsed() < LEADER_TIMEOUT
             {
@@ -313,9 +335,15 @@ impl Reader {
         Ok(())
     }
 
-    /// Closes the channel, which requeues the held messages, and then the connection.
+    /// Closes the channels, which requeues the unacknowledged messages, and then the connection.
     pub(super) async fn close(&self) -> Result<(), ParkingError> {
-        let closed = self.request(self.channel.close(200, ShortString::default())).await;
+        let mut closed = Ok(());
+        for channel in &self.retired {
+            closed = closed.and(self.request(channel.close(200, ShortString::default())).await);
+            // The queue learns of the end of a channel only after the reply.
+            sleep(POLL_INTERVAL).await;
+        }
+        let closed = closed.and(self.request(self.channel.close(200, ShortString::default())).await);
         self.broker.close(CLOSE_TIMEOUT).await;
         closed
     }
