@@ -182,7 +182,7 @@ impl<'a> Consumers<'a> {
         for (aggregate, numbers) in &plan.numbers {
             match numbers.last_key_value() {
                 Some((last, _)) if !self.aggregates.is_empty() => {
-                    inbox.skip_through(aggregate, *last).await?
+                    inbox.skip_through(aggregate, *last).await?;
                 }
                 _ => {
                     for (&seq, &time_us) in numbers {

@@ -112,7 +112,7 @@ impl Billing {
 fn states(events: &[Value]) -> Vec<&str> {
     events
         .iter()
-        .flat_map(|event| event["consumers"].as_array())
+        .filter_map(|event| event["consumers"].as_array())
         .flatten()
         .filter_map(|at| at["state"].as_str())
         .collect()
