@@ -146,14 +146,11 @@ async fn send(
         print_json(&output)?;
     }
     problems.extend(explain_unsent(&output, &submission));
-    match interruption {
-        Some(interruption) => {
-            problems.push(explain(admin, target, &submission, interruption, plan.len()).await);
-        }
-        None => {
-            let is_complete = problems.is_empty() && parked.is_empty();
-            problems.extend(conclude(&output, &submission, replay, is_complete)?);
-        }
+    if let Some(interruption) = interruption {
+        problems.push(explain(admin, target, &submission, interruption, plan.len()).await);
+    } else {
+        let is_complete = problems.is_empty() && parked.is_empty();
+        problems.extend(conclude(&output, &submission, replay, is_complete)?);
     }
     problems.extend(explain_parked(&parked, to));
     Ok(report(&problems))

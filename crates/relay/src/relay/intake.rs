@@ -112,7 +112,7 @@ impl Relay {
             Item::Pause(request) if request.slot == settings.slot => self.begin_pause(&request)?,
             // These requests are for another relay.
             Item::Event(_) | Item::Command(_) | Item::Decision(_) | Item::Pause(_) => {
-                self.count_ignored(Ignored::Command)
+                self.count_ignored(Ignored::Command);
             }
             Item::ReplayControl => self.quarantine.on_replay_control(),
             Item::BadCommand(why) => {

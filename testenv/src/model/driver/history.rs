@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use super::Driver;
 use super::database::OPERATOR;
-use crate::consumer::{Queue, drain};
+use crate::consumer::{Delivery, Queue, drain};
 use crate::model::reference::Model;
 use crate::model::step::{RelayName, Route};
 use crate::process::{Account, WorkDir};
@@ -39,7 +39,7 @@ impl Driver<'_> {
         queue.delete().await?;
         // A binding also lets the relay deliver what it has stored. Those messages do not count.
         let history: Vec<_> =
-            arrived.iter().filter(|one| one.routing_key == name).map(|one| one.message_id()).collect();
+            arrived.iter().filter(|one| one.routing_key == name).map(Delivery::message_id).collect();
         for event in found {
             let copies = history.iter().filter(|id| event["id"] == **id).count();
             let is_bound = event["event_type"] == route && event["in_outbox"] == true;

@@ -29,7 +29,7 @@ use postrider_postgres::{Admin, RelayTarget, consumers};
 use postrider_rabbitmq::{
     Settings, Topology, bind_topology, declare_topology, purge_topology, queue_length, unbind_topology,
 };
-use postrider_relay::ShellCommand;
+use postrider_relay::{RowFilter, ShellCommand};
 use postrider_service::config::{Config, ConfigError, Consumer, build};
 use postrider_service::consumers::description;
 use postrider_service::output::table::count;
@@ -59,6 +59,7 @@ pub(super) async fn start(config: &Config, args: &StartArgs) -> anyhow::Result<E
             "start the consumer {name:?}: the configuration has no [[consumer]] section with that name"
         ))
     })?;
+    check_marking(config, args)?;
     let target = build::target(config)?;
     let admin = connect_to_relay(config, Intent::UseTables).await?;
     preflight::require_set_up(&admin).await?;
@@ -96,6 +97,22 @@ pub(super) async fn start(config: &Config, args: &StartArgs) -> anyhow::Result<E
         consumer.queue
     ))?;
     Ok(ExitCode::SUCCESS)
+}
+
+/// Refuses a filter that would leave out every row that the relay has marked, and warns if it deletes the rows.
+fn check_marking(config: &Config, args: &StartArgs) -> Result<(), ConfigError> {
+    let Some(marking) = config.outbox.marking() else { return Ok(()) };
+    let Some(column) = marking.column() else {
+        notice("the history lacks the published events, because outbox.delete_published deletes their rows");
+        return Ok(());
+    };
+    if !args.include_filtered && RowFilter::new(build::mapping(config)).is_some_and(|only| only.reads(column))
+    {
+        return Err(ConfigError(format!(
+            "read the history: outbox.only leaves out the rows that are marked in {column}; add --include-filtered"
+        )));
+    }
+    Ok(())
 }
 
 struct Start<'a> {

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use testenv::consumer::{Queue, Value, drain};
+use testenv::consumer::{Delivery, Queue, Value, drain};
 use testenv::eventually;
 use testenv::process::{Account, WorkDir};
 use testenv::relay::Program;
@@ -35,7 +35,7 @@ impl Analytics {
     async fn expect_queue(&self, ids: &[&String]) -> Result<()> {
         let arrived = drain(&self.queue).await?;
         ensure!(
-            arrived.iter().map(|one| one.message_id()).eq(ids.iter().map(|id| id.as_str())),
+            arrived.iter().map(Delivery::message_id).eq(ids.iter().map(|id| id.as_str())),
             "{arrived:#?}"
         );
         Ok(())
@@ -53,6 +53,10 @@ async fn a_start_sends_what_the_consumer_is_bound_for_and_nothing_that_was_withd
     let (_, stderr) = expect(&analytics.program, &format!("{} --wait 1", analytics.start), 1).await?;
     assert!(stderr.contains("none is running") && analytics.queue.depth().await.is_err(), "{stderr}");
     expect(&analytics.program, "consumers start unknown", 2).await?;
+    let marking =
+        analytics.program.clone().set("outbox.published_at", "sent_at").set("outbox.only", "sent_at=null");
+    let (_, stderr) = expect(&marking, &analytics.start, 2).await?;
+    assert!(stderr.contains("--include-filtered"), "{stderr}");
 
     let mut relay = env.start_relay().await?;
     let first = emit(&env, "order", "").await?;
@@ -147,13 +151,13 @@ mod extended {
         ensure!(analytics.queue.depth().await? == events);
         analytics.queue.delete().await?;
         expect(&env.admin, &format!("queue declare {name} --bind order.*"), 0).await?;
-        let (replay, replay_bytes) = measure(&env.admin, "replay --all").await?;
+        let (plain, plain_bytes) = measure(&env.admin, "replay --all").await?;
         ensure!(analytics.queue.depth().await? == events);
         analytics.queue.delete().await?;
         println!(
-            "{events} events: history {history:.1?}, {history_bytes} bytes; replay {replay:.1?}, {replay_bytes} bytes"
+            "{events} events: history {history:.1?}, {history_bytes} bytes; replay {plain:.1?}, {plain_bytes} bytes"
         );
-        ensure!(history <= replay.mul_f64(1.5) && history_bytes <= replay_bytes + (48 << 20));
+        ensure!(history <= plain.mul_f64(1.5) && history_bytes <= plain_bytes + (48 << 20));
         relay.expect_drain().await
     }
 }
