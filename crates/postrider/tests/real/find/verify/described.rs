@@ -3,12 +3,12 @@
 use anyhow::{Context as _, Result};
 use serde_json::{Value, json};
 use tempfile::TempPath;
-use testenv::consumer::{Queue, QueueKind};
+use testenv::consumer::{Delivery, Queue, QueueKind, drain};
 use testenv::relay::Program;
 use testenv::{Scope, Source, eventually};
 
 use super::super::{emit, operator};
-use super::{consume, inbox, repair};
+use super::{inbox, repair};
 use crate::support::{BINARY, LIMIT, TestEnv, command, expect};
 
 /// Gives `program` a configuration file, which exists until the path is dropped.
@@ -74,7 +74,9 @@ async fn compare_all(source: Source) -> Result<()> {
     let reports = wait_all(&operator, 1, &json!([["billing", 0, 1], ["refunds", 0, 0]])).await?;
     assert!(!reports.to_string().contains("relay-secret"), "{reports}");
     repair(&operator, &reports[0]).await?;
-    consume(&queue, &billing_inbox, &[&lost]).await?;
+    let received = drain(&queue).await?;
+    assert_eq!(received.iter().map(Delivery::message_id).collect::<Vec<_>>(), [&lost]);
+    billing_inbox.execute("select postrider.inbox_claim('billing', $1)", &[&lost]).await?;
     env.expect_empty_queue().await?;
     let (page, _) = expect(&operator, "verify --until now", 0).await?;
     assert!(
