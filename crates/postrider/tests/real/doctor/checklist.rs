@@ -30,7 +30,9 @@ async fn check_as_operator(source: Source) -> Result<()> {
 
     let (report, _) = expect(&operator, "doctor", 0).await?;
     ensure!(report.contains("PR-142") && report.contains("the relay's login was not checked"), "{report}");
-    ensure!(!report.lines().any(|line| line.contains("cure:") && line.contains(&role)), "{report}");
+    // The statistics let `doctor` itself see more, whoever runs it.
+    let mut fixes = report.lines().filter(|line| line.contains("cure:") && line.contains(&role));
+    ensure!(fixes.all(|fix| fix.contains("pg_read_all_stats")), "{report}");
     ensure!(!expect(&env.program, "doctor", 0).await?.0.contains("PR-142"), "the relay's login is checked");
 
     env.execute("alter table postrider.quarantine set unlogged").await?;
