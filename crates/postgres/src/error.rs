@@ -131,6 +131,11 @@ impl Error {
         self.sqlstate().is_some_and(|state| state.code().starts_with("22"))
     }
 
+    /// Whether a value has exceeded a limit of the server.
+    pub(crate) fn is_too_large(&self) -> bool {
+        self.sqlstate() == Some(&SqlState::PROGRAM_LIMIT_EXCEEDED)
+    }
+
     /// Whether the server reported that it is shutting down (SQLSTATE 57P01, 57P02 or 57P03).
     ///
     /// `pg_terminate_backend` on the admin connection looks the same. In that case the relay reconnects at

@@ -9,7 +9,9 @@ mod decisions;
 pub mod filter;
 mod headers;
 mod index;
+mod large_values;
 mod more_messages;
+mod oversized;
 mod prune;
 mod read;
 pub mod rehearsal;
@@ -172,7 +174,10 @@ const SCAN_TIMEOUT: Duration = Duration::from_secs(600);
 fn transfer_time(task: &Task) -> Duration {
     const BYTES_PER_MS: usize = 1 << 10;
     let bytes: usize = match task {
-        Task::Store(rows) => rows.iter().map(|row| row.message.memory_bytes()).sum(),
+        Task::Store(rows) => {
+            let oversized = rows.iter().flat_map(|row| &row.message.oversized).flat_map(|row| &row.values);
+            rows.iter().map(|row| row.message.memory_bytes()).chain(oversized.map(|value| value.bytes)).sum()
+        }
         _ => 0,
     };
     Duration::from_millis((bytes / BYTES_PER_MS).try_into().unwrap_or(u64::MAX))
@@ -288,7 +293,7 @@ impl Transaction<'_> {
         &self,
         statement: &str,
         parameters: &[Parameter<'_>],
-        decode: impl Fn(&Row) -> Result<T, RowError>,
+        mut decode: impl FnMut(&Row) -> Result<T, RowError>,
     ) -> Result<Vec<T>, Error> {
         let all = self.with_slot(parameters);
         let rows = self.client.raw.query_typed_raw(statement, all).await.map_err(|e| self.failed(&e))?;

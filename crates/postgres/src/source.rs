@@ -34,11 +34,13 @@
 //!   domain over that enum too.
 //! - A walsender can run only one logical `START_REPLICATION`.
 //! - A small `Bytes` slice keeps its whole read buffer alive, so messages copy their data out of the frame.
+//! - If a session with a replication origin sets no time, its commits have the time 2000-01-01, or that of its first commit.
 
 pub mod backfill;
 mod canary;
 pub(crate) mod failover;
 pub mod handover;
+mod large_row;
 mod peek;
 pub(crate) mod polling;
 mod proof;

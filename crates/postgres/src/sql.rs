@@ -2,6 +2,7 @@
 
 pub(crate) mod checkpoint;
 pub mod decisions_seen;
+pub(crate) mod pieces;
 pub mod position;
 pub mod quote;
 pub mod schema;

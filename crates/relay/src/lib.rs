@@ -52,8 +52,8 @@ pub use outbox::{
     PauseRequest, RelationName, Role, Source, filter_can_match, filter_matches, rfc3339, rfc3339_us,
 };
 pub use pgoutput::{
-    AssembleError, Assembler, Committed, DecodeError, Frame, Lsn, LsnError, Position, PositionError,
-    Question, decode_frame,
+    AssembleError, Assembler, Committed, DecodeError, Frame, Lsn, LsnError, Omitted, Position, PositionError,
+    Question, ValuePlace, decode_frame,
 };
 pub use publish::{Broker, BrokerLimits, CloseCause, PublishResult, Verdict, Window, WindowEnd, WindowId};
 pub use quarantine::waiting::WaitingStats;

@@ -1,8 +1,7 @@
 //! Builds a message from an outbox row.
 //!
 //! A bad row is never dropped and never stops the relay: it becomes an [`UnmappableRow`], whose error text
-//! contains no column values. A message copies its data out of the frame, because a slice would keep the
-//! whole network buffer alive.
+//! contains no column values. A message copies its data out of the frame, except for a large body that is nearly all of it.
 
 mod change;
 #[cfg(test)]
@@ -14,6 +13,7 @@ mod extra_headers;
 mod extra_routes;
 mod json_writer;
 mod logical;
+mod oversized;
 mod placeholders;
 mod replay;
 mod row_filter;
@@ -23,6 +23,8 @@ mod template;
 mod unmappable;
 
 use std::cell::RefCell;
+
+use bytes::Bytes;
 
 use crate::marking::KeyColumns;
 use crate::message::{
@@ -138,6 +140,8 @@ pub(crate) struct Mapping {
     id_prefix: Box<str>,
     /// When the open transaction was committed.
     committed_us: i64,
+    /// When the open transaction was read, if it has a replication origin. Its commit time can then be far too early.
+    origin_read_us: Option<i64>,
     /// The rows of the open transaction are copies that a backfill has read from the table.
     is_backfill: bool,
     /// Whether the trace context is kept with a message that has no header for it.
@@ -204,6 +208,7 @@ impl Mapping {
             uses_position,
             id_prefix: "0/0".into(),
             committed_us: 0,
+            origin_read_us: None,
             is_backfill: false,
             keeps_traceparents: false,
             keys: Vec::new(),
@@ -264,7 +269,7 @@ impl Mapping {
 
     /// Sets the commit time of the following rows, in microseconds since the Unix epoch.
     pub(crate) fn set_commit_time(&mut self, unix_us: i64) {
-        (self.committed_us, self.is_backfill) = (unix_us, false);
+        (self.committed_us, self.origin_read_us, self.is_backfill) = (unix_us, None, false);
         for route in &mut self.extra_routes {
             route.mapping.set_commit_time(unix_us);
         }
@@ -289,12 +294,25 @@ impl Mapping {
 
     /// Maps one row of an outbox table. `is_copy` says that it was read from the table some time after its commit.
     fn map_row(&self, layout: &Layout, values: &[Value<'_>], position: Position, is_copy: bool) -> EventRow {
-        layout.with_row(values, |row| {
-            let due = self.due(row, is_copy);
+        self.map_row_of(None, layout, values, position, is_copy)
+    }
+
+    /// Like [`Self::map_row`], for values that are borrowed from `frame`.
+    fn map_row_of(
+        &self,
+        frame: Option<&Bytes>,
+        layout: &Layout,
+        values: &[Value<'_>],
+        position: Position,
+        is_copy: bool,
+    ) -> EventRow {
+        layout.with_row_of(frame, values, |row| {
+            let (due, too_large) = (self.due(row, is_copy), oversized::refusal(row));
+            let refusal = due.as_ref().err().or(too_large.as_ref());
             let result = if self.extra_routes.is_empty() {
-                self.map_one_route(row, position, due.as_ref().err())
+                self.map_one_route(row, position, refusal)
             } else {
-                self.map_all_routes(row, position, due.as_ref().err())
+                self.map_all_routes(row, position, refusal)
             };
             let due_us = due.unwrap_or_default();
             EventRow {
@@ -430,7 +448,7 @@ impl Mapping {
             priority: self.properties.priority(event)?,
             expiration_ms: self.properties.expiration_ms(event)?,
             headers: headers.all.as_bytes(),
-            body,
+            body: body.sharing(row.frame),
         };
         let message = Message::new(parts, &mut scratch.block)?;
         scratch.headers = headers.all;

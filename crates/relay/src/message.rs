@@ -33,7 +33,9 @@ pub use limits::APP_ID;
 pub(crate) use limits::{SHORT_STRING_BYTES_MAX, check_header_size, short_string};
 pub use reason::Reason;
 pub(crate) use reason::{FirstError, MappingError};
-pub use stored::{CONTENT_ENCODING, REPLY_TO, StoredMessage};
+pub use stored::{
+    CONTENT_ENCODING, OversizedRow, OversizedTarget, OversizedText, OversizedValue, REPLY_TO, StoredMessage,
+};
 pub(crate) use stored::{ReservedEntries, owned_headers};
 pub use topic::{has_literal_wildcard, matches_topic};
 

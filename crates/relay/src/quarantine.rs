@@ -33,7 +33,9 @@ use task::Task;
 use task_queue::{Item, Preconditions, TaskQueue};
 use waiting::{WaitingRows, WaitingStats};
 
-pub use crate::message::{AggregateHash, StoredMessage};
+pub use crate::message::{
+    AggregateHash, OversizedRow, OversizedTarget, OversizedText, OversizedValue, StoredMessage,
+};
 pub use crate::outbox::Request;
 pub use row::{FailedRetry, NewRow, ParkedAggregate, PositionPage, RowCause, Scope, StoredRow, Unit};
 pub use task::TaskId;

@@ -23,6 +23,20 @@ impl Encoding {
 
     /// An SQL expression that converts the text expression `printed` to UTF-8 bytes.
     pub(crate) fn bytes(self, printed: &str) -> String {
-        format!("convert_to({printed}, '{}')", if self == Encoding::SqlAscii { "SQL_ASCII" } else { "UTF8" })
+        format!("convert_to({printed}, '{}')", self.of_bytes())
+    }
+
+    /// The inverse of [`Self::bytes`].
+    pub(crate) fn text(self, bytes: &str) -> String {
+        format!("convert_from({bytes}, '{}')", self.of_bytes())
+    }
+
+    /// An SQL expression for the column `cells` of `postrider.captured`, as `read_captured` returns it.
+    pub(crate) fn captured_bytes(self) -> &'static str {
+        if self == Encoding::Other { "postrider.to_utf8(cells)" } else { "convert_to(cells, 'SQL_ASCII')" }
+    }
+
+    fn of_bytes(self) -> &'static str {
+        if self == Encoding::SqlAscii { "SQL_ASCII" } else { "UTF8" }
     }
 }

@@ -96,15 +96,26 @@ impl Reader {
         stream: &mut (impl AsyncRead + Unpin),
     ) -> Result<BackendMessage, WireError> {
         loop {
-            let message = self.read_with_notices(stream).await?;
+            let message = self.read_one(stream).await?;
             if message.tag != b'N' {
                 return Ok(message);
             }
-            // Sessions set `client_min_messages` to `warning`, so every `NoticeResponse` is worth logging.
-            if let Some(warning) = self.new_warning(&message.payload, Instant::now()) {
-                tracing::warn!("PostgreSQL warns on the replication connection: {warning}");
-            }
         }
+    }
+
+    /// Like [`Self::read`], but returns a notice after logging it.
+    pub(crate) async fn read_one(
+        &mut self,
+        stream: &mut (impl AsyncRead + Unpin),
+    ) -> Result<BackendMessage, WireError> {
+        let message = self.read_with_notices(stream).await?;
+        // Sessions set `client_min_messages` to `warning`, so every `NoticeResponse` is worth logging.
+        if message.tag == b'N'
+            && let Some(warning) = self.new_warning(&message.payload, Instant::now())
+        {
+            tracing::warn!("PostgreSQL warns on the replication connection: {warning}");
+        }
+        Ok(message)
     }
 
     /// Like [`Self::read`], but returns a notice instead of logging it.

@@ -2,6 +2,7 @@
 //!
 //! [`read()`] restores everything that [`write()`] is given, except the copy of an unmappable outbox row.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
@@ -13,7 +14,7 @@ use super::headers;
 
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct JsonMessage {
+struct JsonMessage<'a> {
     exchange: Option<String>,
     routing_key: Option<String>,
     message_id: Option<String>,
@@ -24,7 +25,7 @@ struct JsonMessage {
     headers: Box<RawValue>,
     /// The body, if it is valid UTF-8.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    body: Option<String>,
+    body: Option<Cow<'a, str>>,
     /// Otherwise the body in hexadecimal.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     body_hex: Option<String>,
@@ -47,7 +48,7 @@ pub(super) fn write(further: &[StoredMessage]) -> Option<String> {
         room -= body.map_or(0, <[u8]>::len);
         let (body, body_hex) = match body.map(|body| (body, std::str::from_utf8(body))) {
             None => (None, None),
-            Some((_, Ok(text))) => (Some(text.to_owned()), None),
+            Some((_, Ok(text))) => (Some(text.into()), None),
             Some((body, Err(_))) => (None, Some(hex::encode(body))),
         };
         let headers = headers::write(&stored_message.headers, &stored_message.bad_headers, &BTreeMap::new());
@@ -65,17 +66,22 @@ pub(super) fn write(further: &[StoredMessage]) -> Option<String> {
         }
     });
     let messages: Vec<_> = messages.collect();
-    Some(serde_json::to_string(&messages).expect("texts and numbers are JSON"))
+    // Leave room for escapes, because growing the buffer would copy the bodies again.
+    let mut json = Vec::with_capacity(2 * (BODIES_MAX - room) + 1024 * messages.len());
+    serde_json::to_writer(&mut json, &messages).expect("texts and numbers are JSON");
+    Some(String::from_utf8(json).expect("JSON is UTF-8"))
 }
 
 /// Parses the column. An error describes an operator's invalid edit without quoting any value.
 pub(super) fn read(json: &str) -> Result<Vec<StoredMessage>, String> {
     let wrong = |what: &str| format!("further {what}");
-    let messages: Vec<JsonMessage> =
+    let messages: Vec<JsonMessage<'_>> =
         serde_json::from_str(json).map_err(|_| wrong("is not a valid list of messages"))?;
-    let stored_message = |message: JsonMessage| {
-        let body =
-            message.body.map(|text| Ok(text.into_bytes())).or_else(|| message.body_hex.map(hex::decode));
+    let stored_message = |message: JsonMessage<'_>| {
+        let body = message
+            .body
+            .map(|text| Ok(text.into_owned().into_bytes()))
+            .or_else(|| message.body_hex.map(hex::decode));
         let body = body.transpose().map_err(|_| wrong("has a body that is not hexadecimal"))?;
         let (headers, _) = headers::read(message.headers.get())
             .map_err(|fault| wrong(&format!("has a message: {fault}")))?;

@@ -11,6 +11,7 @@ use super::text_encoding::TextEncoding;
 use super::waiting::{COUNTS, INDEX_SCANS_ONLY, counts};
 use super::{Transaction, headers, more_messages};
 use crate::error::Error;
+use crate::sql::pieces::PIECE_BYTES;
 use crate::sql::position;
 use crate::sql::state::HAS_REPLAY_HEADER;
 use crate::sql::state::RowState::{self, Parked, Released, Scheduled, Waiting};
@@ -58,19 +59,23 @@ and exists (select from (select * from postrider.quarantine where outbox_id = t.
     and (q.aggregate_key, q.timestamp_s, q.due_at, q.body) is not distinct from (t.aggregate_key, t.timestamp_s, t.due_at, t.body))"};
 
 /// Existing rows are left unchanged. The body is the last parameter, so that growing the send buffer does not
-/// copy it again.
-fn insert_statement() -> String {
+/// copy it again. `uploaded` has expressions that replace some of the parameters.
+fn insert_statement(uploaded: &[(usize, String)]) -> String {
     const COLUMNS: &str = "commit_lsn, index, state, scope, reason, detail, attempts, aggregate_key, aggregate_type,
         aggregate_id, exchange, routing_key, message_id, event_type, correlation_id, content_type, timestamp_s";
     // In a FROM clause, each array would be copied into a tuple store first.
-    let arrays = (2..=26).map(|number| format!("unnest(${number})")).collect::<Vec<_>>().join(", ");
+    let value = |number| match uploaded.iter().find(|(replaced, _)| *replaced == number) {
+        Some((_, expression)) => expression.clone(),
+        None => format!("unnest(${number})"),
+    };
+    let (arrays, body) = ((2..=26).map(value).collect::<Vec<_>>().join(", "), value(28));
     format!(
         "with new as (
            insert into postrider.quarantine (slot, {COLUMNS}, headers, outbox_row, further, committed_at,
              outbox_id, cause, due_at, replay_id, row_key, body)
            select $1, {COLUMNS}, headers::json, outbox_row::json, further::json, committed_at,
              outbox_id, cause, due_at, replay_id, row_key, body
-           from (select {arrays}, unnest($27)::jsonb, unnest($28))
+           from (select {arrays}, unnest($27)::jsonb, {body})
              as t ({COLUMNS}, headers, outbox_row, further, committed_at, outbox_id, cause, due_at, replay_id, row_key, body)
            where not ({IS_COPIED})
            on conflict do nothing returning state, {SIZE} as size)
@@ -92,6 +97,11 @@ impl Transaction<'_> {
             rows.to_mut().retain(|row| !row.is_omitted(&unseen));
         }
         self.count(self.insert_all(&rows).await?);
+        for row in rows.iter() {
+            if let Some(oversized) = &row.message.oversized {
+                Box::pin(self.add_oversized(row, oversized)).await?;
+            }
+        }
         if all.iter().any(|row| row.cause.is_waiting()) {
             return self.cancel_stored(&rows).await;
         }
@@ -177,13 +187,18 @@ impl Transaction<'_> {
         // PostgreSQL timestamps never come close to this limit.
         let timestamp_s =
             column(rows, |row| row.message.timestamp_s.map(|s| i64::try_from(s).unwrap_or(i64::MAX)));
-        let headers = column(rows, |row| {
-            encoding.json(headers::write(&row.message.headers, &row.message.bad_headers, &encoding.lost(row)))
+        let mut headers = column(rows, |row| {
+            Some(encoding.json(headers::write(
+                &row.message.headers,
+                &row.message.bad_headers,
+                &encoding.lost(row),
+            )))
         });
-        let outbox_row = column(rows, |row| {
+        let mut outbox_row = column(rows, |row| {
             row.message.row.as_deref().filter(|_| kept_row(row)).map(|json| encoding.json(json))
         });
-        let further = column(rows, |row| Some(encoding.json(more_messages::write(&row.message.further)?)));
+        let mut further =
+            column(rows, |row| Some(encoding.json(more_messages::write(&row.message.further)?)));
         // A key that the database's encoding may reject must not keep the event from being stored. Its receipt is then
         // empty, which the relay reports.
         let row_key = column(rows, |row| {
@@ -191,6 +206,10 @@ impl Transaction<'_> {
                 .as_deref()
                 .map(|key| if encoding != TextEncoding::Ascii || key.is_ascii() { key } else { "{}" })
         });
+        let mut body = column(rows, |row| row.message.body.as_deref());
+        let uploaded = self
+            .upload_large([(19, &mut headers), (20, &mut outbox_row), (21, &mut further)], &mut body)
+            .await?;
         let parameters: [super::Parameter<'_>; 27] = [
             (&commit_lsn, Type::PG_LSN_ARRAY),
             (&index, Type::INT8_ARRAY),
@@ -218,9 +237,33 @@ impl Transaction<'_> {
             (&column(rows, due_at), Type::TIMESTAMPTZ_ARRAY),
             (&column(rows, |row| row.replay), Type::INT8_ARRAY),
             (&row_key, Type::TEXT_ARRAY),
-            (&column(rows, |row| row.message.body.as_deref()), Type::BYTEA_ARRAY),
+            (&body, Type::BYTEA_ARRAY),
         ];
-        Ok(self.query(&insert_statement(), &parameters, counts).await?.pop().unwrap_or_default())
+        Ok(self.query(&insert_statement(&uploaded), &parameters, counts).await?.pop().unwrap_or_default())
+    }
+
+    /// If the statement has a single row, takes its large values out of these parameters and uploads them. Returns the numbers
+    /// of those parameters, with the expressions that replace them.
+    async fn upload_large(
+        &self,
+        texts: [(usize, &mut [Option<Cow<'_, str>>]); 3],
+        bodies: &mut [Option<&[u8]>],
+    ) -> Result<Vec<(usize, String)>, Error> {
+        let mut uploaded = Vec::new();
+        for (number, values) in texts {
+            if let [value] = values
+                && let Some(text) = value.take_if(|text| text.len() > PIECE_BYTES)
+            {
+                let bytes = self.upload(&format!("parameter_{number}"), text.as_bytes()).await?;
+                uploaded.push((number, self.owner.admin.0.encoding.text(&bytes)));
+            }
+        }
+        if let [value] = bodies
+            && let Some(body) = value.take_if(|body| body.len() > PIECE_BYTES)
+        {
+            uploaded.push((28, self.upload("body", body).await?));
+        }
+        Ok(uploaded)
     }
 }
 

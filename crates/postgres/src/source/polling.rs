@@ -6,6 +6,7 @@
 //! relay therefore keeps its lease.
 
 pub(crate) mod dropped_schema;
+mod large_record;
 pub(crate) mod lease;
 pub(crate) mod reader;
 mod rounds;
@@ -44,14 +45,16 @@ pub struct PollStream {
 impl PollStream {
     /// Starts polling every `interval`. `tables` comes from [`crate::PollerFacts::followed_tables`]. If `end` is set,
     /// only lower positions are read. If `triggers` is set, nothing is read after one of them has changed.
+    /// `row_bytes_max` is that of the [`crate::RelayTarget`].
     pub async fn start(
         mut lease: Lease,
         interval: Duration,
         tables: Vec<FollowedTable>,
         end: Option<Lsn>,
         triggers: Option<TriggerVersions>,
+        row_bytes_max: usize,
     ) -> Result<Self, Error> {
-        let reader = Reader::new(lease.on_new_connection().await?, tables, end, triggers);
+        let reader = Reader::new(lease.on_new_connection().await?, tables, end, triggers, row_bytes_max);
         drop(lease.keeper.take());
         let acknowledged = watch::Sender::new(Acknowledged { below: lease.confirmed, is_final: false });
         let (set_horizon, horizon) = watch::channel(Horizon::new(lease.confirmed - 1));

@@ -11,9 +11,13 @@ pub(super) const READ_AHEAD_BYTES: usize = 16 << 20;
 ///
 /// A channel's capacity limits only the number of its frames. With this wait, at most one of them is large.
 pub(super) async fn wait_for_room<T>(channel: &Sender<T>, frame: &Frame) -> Result<(), SendError<()>> {
-    if let Frame::Change(content) | Frame::Message { content, .. } = frame
-        && content.len() > READ_AHEAD_BYTES / channel.max_capacity()
-    {
+    let (Frame::Change(content) | Frame::Message { content, .. }) = frame else { return Ok(()) };
+    wait_before_reading(channel, content.len()).await
+}
+
+/// Like [`wait_for_room`], for a frame of this size that has not been read yet. The reader then holds no second large frame.
+pub(super) async fn wait_before_reading<T>(channel: &Sender<T>, bytes: usize) -> Result<(), SendError<()>> {
+    if bytes > READ_AHEAD_BYTES / channel.max_capacity() {
         drop(channel.reserve_many(channel.max_capacity()).await?);
     }
     Ok(())

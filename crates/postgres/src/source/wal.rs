@@ -19,6 +19,7 @@
 //! | module | case |
 //! | --- | --- |
 //! | [`arrivals`], [`watchdog`] | The connection has died silently. |
+//! | [`oversized`] | A row is too large to hold in memory. |
 //! | [`diagnose`] | The walsender has failed. |
 //! | [`unsendable`] | The server cannot send the next transaction. |
 //! | `slot_stream::replace_walsender` | The session must continue with the other protocol. |
@@ -29,6 +30,7 @@ mod arrivals;
 pub(crate) mod create_slot;
 mod decode;
 pub(crate) mod diagnose;
+mod oversized;
 pub(crate) mod progress;
 mod read_position;
 mod reader;

@@ -43,6 +43,10 @@ pub struct RelayTarget {
     pub further_marks: Vec<FurtherMark>,
     /// The table to which pruning moves rows instead of deleting them.
     pub archive: Option<TableName>,
+    /// The most that a source reads of one row. It leaves out the values that do not fit.
+    pub row_bytes_max: usize,
+    /// A larger body is not read back from the quarantine, because it cannot be sent.
+    pub message_bytes_max: usize,
 }
 
 /// How an application's own poller recorded that it had sent a row. The relay continues to do the same.
@@ -156,6 +160,8 @@ impl RelayTarget {
             further_marks: Vec::new(),
             mapped_columns: Vec::new(),
             archive: None,
+            row_bytes_max: usize::MAX,
+            message_bytes_max: usize::MAX,
             message_ids: Vec::new(),
         })
     }

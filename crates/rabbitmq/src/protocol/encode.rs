@@ -12,6 +12,11 @@ pub(crate) const POSITION: &str = "postrider_position";
 /// The size of a frame without its payload: type, channel, length and end marker.
 pub(crate) const OVERHEAD: usize = 8;
 
+/// A buffer that a large message has grown beyond this size is freed once it is written.
+const KEPT_BYTES_MAX: usize = 4 << 20;
+/// Room for the heartbeats and replies that are added while a large message is written.
+const SPARE_BYTES: usize = 64 << 10;
+
 const BASIC_CLASS: u16 = 60;
 const PUBLISH_METHOD: u16 = 40;
 const PERSISTENT: u8 = 2;
@@ -34,6 +39,9 @@ impl Frames {
     pub(crate) fn remove(&mut self, count: usize) {
         self.bytes.drain(..count);
         self.removed += count as u64;
+        if self.bytes.is_empty() && self.bytes.capacity() > KEPT_BYTES_MAX {
+            self.bytes = Vec::new();
+        }
     }
 
     /// Appends the bytes that start a connection.
@@ -107,6 +115,11 @@ impl Frames {
             out.u64(message.body().len() as u64);
             out.properties(message);
         });
+        // Growing frame by frame would copy a large body several times.
+        let bytes = message.body().len();
+        if bytes > SPARE_BYTES {
+            self.bytes.reserve(bytes + OVERHEAD * bytes.div_ceil(frame_max - OVERHEAD) + SPARE_BYTES);
+        }
         for part in message.body().chunks(frame_max - OVERHEAD) {
             self.frame(FRAME_BODY, channel, |out| out.bytes.extend_from_slice(part));
         }

@@ -121,6 +121,13 @@ impl AckTracker {
         Ok(())
     }
 
+    /// Replaces the time from which the lag of the open transaction counts.
+    pub(crate) fn set_commit_time(&mut self, unix_us: i64) {
+        if let Some(open) = &mut self.open {
+            open.acks.committed_us = unix_us;
+        }
+    }
+
     /// Adds a pending event to the open transaction.
     pub(crate) fn track(&mut self) -> Result<PendingAck, ProtocolError> {
         let open = self.open.as_mut().ok_or(ProtocolError::Outside("a row change"))?;

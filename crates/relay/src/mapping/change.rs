@@ -1,8 +1,10 @@
 //! Classifies each change of a transaction as an event, an operator request, metadata, or something to
 //! ignore.
 
+use bytes::Bytes;
+
 use crate::mapping::replay::Redirect;
-use crate::mapping::{EventRow, Mapping, Settings, TableRoute, UnmappableRow};
+use crate::mapping::{EventRow, Mapping, Settings, TableRoute, UnmappableRow, oversized};
 use crate::marking::KeyColumns;
 use crate::message::Message;
 use crate::outbox::{
@@ -131,6 +133,11 @@ impl Mapper {
         self.mapping.is_backfill = true;
     }
 
+    /// Declares that the open transaction has a replication origin, and is read at this time.
+    pub(crate) fn set_origin(&mut self, unix_us: i64) {
+        self.mapping.origin_read_us = Some(unix_us);
+    }
+
     /// Whether the last transaction came from a backfill.
     pub(crate) fn is_backfill(&self) -> bool {
         self.mapping.is_backfill
@@ -180,10 +187,19 @@ impl Mapper {
 
     /// Decodes and maps a [`crate::Frame::Change`]. The caller advances `position` only after a row change.
     pub fn map_change(&mut self, frame: &[u8], position: Position) -> Result<Item, DecodeError> {
+        self.map(frame, None, position)
+    }
+
+    /// Like [`Self::map_change`], but the message can keep the frame instead of copying a large body.
+    pub(crate) fn map_frame(&mut self, frame: &Bytes, position: Position) -> Result<Item, DecodeError> {
+        self.map(frame, Some(frame), position)
+    }
+
+    fn map(&mut self, frame: &[u8], shared: Option<&Bytes>, position: Position) -> Result<Item, DecodeError> {
         Ok(match decode(frame)? {
             Decoded::Insert { relation, new } => match self.relations.by_id(relation, position.commit_lsn) {
                 Some(Relation::Outbox(layout)) => {
-                    if new.len() != layout.width {
+                    if new.len() != layout.names.len() {
                         return Err(DecodeError {
                             what: "as many values as the relation has columns",
                             at: 6,
@@ -193,7 +209,7 @@ impl Mapper {
                         return Ok(Item::Ignored(Ignored::Filtered));
                     }
                     let is_copy = self.mapping.is_backfill || self.relations.is_copy(relation);
-                    let mut row = self.mapping.map_row(layout, &new, position, is_copy);
+                    let mut row = self.mapping.map_row_of(shared, layout, &new, position, is_copy);
                     let cell = |name: &str| new.get(self.relations.column_index(relation, name)?).copied();
                     row.row_key = self.mapping.key_columns(layout).map(|columns| columns.key_of(cell));
                     Item::Event(row)
@@ -215,7 +231,12 @@ impl Mapper {
             Decoded::Update { .. } => Item::Ignored(Ignored::Update),
             Decoded::Delete { .. } => Item::Ignored(Ignored::Delete),
             Decoded::Truncate { .. } => Item::Ignored(Ignored::Truncate),
-            Decoded::Message { .. } => Item::Ignored(Ignored::Message),
+            Decoded::OmittedMessage { transactional: true, prefix, content }
+                if self.mapping.is_event(prefix) =>
+            {
+                Item::Event(oversized::logical_message(content).into())
+            }
+            Decoded::Message { .. } | Decoded::OmittedMessage { .. } => Item::Ignored(Ignored::Message),
             Decoded::Unknown(letter) => Item::Ignored(Ignored::Unknown(letter)),
             Decoded::Relation(message) => {
                 let Settings { tables, columns, extras, command, .. } = &self.mapping.settings;

@@ -37,10 +37,23 @@ impl Mapping {
         })
     }
 
-    /// When the row was inserted, if its `insert_order` holds a time before the commit.
+    /// When the row was inserted, if its `insert_order` holds a time before the commit, or if the time of the
+    /// commit is wrong.
     pub(super) fn inserted_us(&self, row: &Row<'_>) -> Option<i64> {
         const YEAR_2001_US: i64 = 1_000_000_000 * SECOND_US;
-        row.inserted_us().filter(|us| (YEAR_2001_US..=self.committed_us).contains(us))
+        let commit_us = self.commit_us(row);
+        let inserted_us = row.inserted_us().filter(|us| (YEAR_2001_US..=commit_us).contains(us));
+        inserted_us.or((commit_us != self.committed_us).then_some(commit_us))
+    }
+
+    /// The time of the row's commit.
+    ///
+    /// If a session with a replication origin sets no time, PostgreSQL streams 2000-01-01 or the time of the session's first
+    /// commit. A later time in the row is then closer to the truth.
+    fn commit_us(&self, row: &Row<'_>) -> i64 {
+        let Some(read_us) = self.origin_read_us else { return self.committed_us };
+        let written_us = row.inserted_us().or_else(|| Some(occurred_us(row)?.min(read_us)));
+        written_us.unwrap_or(read_us).max(self.committed_us)
     }
 
     fn due_cells<'a>(&self, row: &Row<'a>) -> impl Iterator<Item = Cell<'a>> {
@@ -56,20 +69,17 @@ impl Mapping {
         is_copy: bool,
     ) -> Result<Option<i64>, MappingError> {
         let refuse = |why: &str| Err((Reason::Scheduled, cell.bad(why).1));
-        let occurred_us = match row.occurred_at.parse("timestamp") {
-            Ok(Some(Timestamp::At { unix_s, micros })) => Some(unix_us(unix_s, micros)),
-            _ => None,
-        };
+        let (occurred_us, committed_us) = (occurred_us(row), self.commit_us(row));
         let inserted_us = row.inserted_us().or(occurred_us).filter(|_| is_copy);
         let (due_us, written_us) = match (text.parse(), delay_us(text)) {
             (Ok(Timestamp::Infinite), _) if text.starts_with('-') => return Ok(None),
-            (Ok(Timestamp::Infinite), _) => (i64::MAX, self.committed_us),
+            (Ok(Timestamp::Infinite), _) => (i64::MAX, committed_us),
             (Ok(Timestamp::At { unix_s, micros }), _) => {
-                let written_us = if is_copy { inserted_us.unwrap_or(0) } else { self.committed_us };
-                (unix_us(unix_s, micros), written_us.min(self.committed_us))
+                let written_us = if is_copy { inserted_us.unwrap_or(0) } else { committed_us };
+                (unix_us(unix_s, micros), written_us.min(committed_us))
             }
             (Err(_), Some(delay_us)) => {
-                let written_us = inserted_us.unwrap_or(self.committed_us);
+                let written_us = inserted_us.unwrap_or(committed_us);
                 (written_us.saturating_add(delay_us), written_us)
             }
             (Err(_), None) if is_no_delay(text) => return Ok(None),
@@ -81,7 +91,7 @@ impl Mapping {
         };
         let has_seq = row.aggregate_seq.text().is_ok_and(|seq| seq.is_some());
         let is_immediate = Some(due_us) <= occurred_us && due_us <= written_us.saturating_add(CLOCK_SKEW_US);
-        if due_us <= written_us || is_immediate || (has_seq && due_us <= self.committed_us) {
+        if due_us <= written_us || is_immediate || (has_seq && due_us <= committed_us) {
             Ok(None)
         } else if has_seq {
             refuse("schedules an event that has an aggregate_seq, for which an inbox would wait")
@@ -89,6 +99,11 @@ impl Mapping {
             Ok(Some(due_us))
         }
     }
+}
+
+fn occurred_us(row: &Row<'_>) -> Option<i64> {
+    let Ok(Some(Timestamp::At { unix_s, micros })) = row.occurred_at.parse("timestamp") else { return None };
+    Some(unix_us(unix_s, micros))
 }
 
 /// Whether the text is a duration of zero or less, in any unit and in the style of PostgreSQL or ISO 8601.
@@ -183,6 +198,26 @@ mod tests {
         assert_eq!((at("40.05", "40.05"), at("41", "50")), (Ok(None), Ok(None)));
         assert_eq!(at("40.05", "40.04"), Ok(Some(100_050_000)));
         assert_eq!(at("41.5", "41.5"), Ok(Some(101_500_000)));
+    }
+
+    #[test]
+    fn with_a_replication_origin_a_delay_counts_from_the_later_of_the_commit_and_the_row() {
+        let due = |committed_s: i64, column: (&str, &str)| {
+            let mut mapping = Mapping::new(Settings::default());
+            mapping.set_commit_time(committed_s * SECOND_US);
+            mapping.origin_read_us = Some(90 * SECOND_US);
+            let layout = mapping.layout(
+                RelationName::new("postrider", "outbox"),
+                [("due_at", 25), (column.0, 25)].into_iter(),
+            );
+            let values = ["00:00:05", column.1].map(|text| Value::Text(text.as_bytes()));
+            layout.with_row(&values, |row| mapping.due(row, false)).unwrap().unwrap() / SECOND_US
+        };
+        assert_eq!(due(0, ("insert_order", "30000000")), 35);
+        assert_eq!(due(0, ("occurred_at", "1970-01-01 00:00:40+00")), 45);
+        assert_eq!(due(50, ("occurred_at", "1970-01-01 00:00:40+00")), 55);
+        assert_eq!(due(0, ("occurred_at", "2000-01-01 00:00:00+00")), 95);
+        assert_eq!(due(0, ("other", "")), 95);
     }
 
     #[test]

@@ -58,7 +58,7 @@ mod tests {
             columns: settings.columns.map(|source| place(&source.column, source.default.as_ref())),
             extras: settings.extras.iter().map(|extra| place(&extra.column, None)).collect(),
             insert_order: None,
-            width: present.len(),
+            names: Vec::new(),
             json_paths: Vec::new(),
         }
     }

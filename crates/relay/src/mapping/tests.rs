@@ -23,7 +23,7 @@ fn layout(payload: ColumnType) -> Layout {
         columns,
         extras: Vec::new(),
         insert_order: None,
-        width: order.len(),
+        names: Vec::new(),
         json_paths: Vec::new(),
     }
 }

@@ -1,12 +1,14 @@
 //! Builds what the quarantine stores for a row that cannot be mapped.
 
-use crate::message::{Body, HeaderTable, ReservedEntries, StoredMessage, owned_headers, read_headers};
+use crate::message::{
+    HeaderTable, OversizedTarget, ReservedEntries, StoredMessage, owned_headers, read_headers,
+};
 use crate::outbox::{Cell, Row, Timestamp};
 use crate::pgoutput::Position;
 
 use super::envelope::EncodedBody;
 use super::shape::Properties;
-use super::{Event, Mapping, default_content_type};
+use super::{Event, Mapping, default_content_type, oversized};
 
 impl Mapping {
     /// Builds as many parts of the message as possible, ignoring size limits, and attaches the row's columns.
@@ -50,6 +52,9 @@ impl Mapping {
             }
         };
         is_complete &= self.properties.add_headers(&event, &mut headers).is_ok();
+        let oversized = oversized::describe(row);
+        is_complete &=
+            oversized.iter().flat_map(|row| &row.values).all(|value| value.target != OversizedTarget::Row);
         let Properties { message_id, event_type, correlation_id } =
             self.properties.render(&event).unwrap_or_default();
         let (reply_to, content_encoding) =
@@ -87,9 +92,10 @@ impl Mapping {
             timestamp_s: occurred_at.and_then(Timestamp::amqp),
             headers: [owned_headers(read_headers(headers.all.as_bytes())), reserved.encode()].concat(),
             bad_headers: headers.bad,
-            body: body.map(Body::into_bytes),
+            body: body.map(|body| body.sharing(row.frame).into_bytes()),
             row: Some(row.to_json().into()),
             further: Vec::new(),
+            oversized,
         }
     }
 }

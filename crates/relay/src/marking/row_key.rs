@@ -37,7 +37,8 @@ pub struct RowKey {
     /// The printed value of each key column. It is empty if the row had neither a key nor an id when it was inserted.
     pub key: BTreeMap<String, String>,
     /// A hash of the content that the relay has read. A row with the same key and another hash was either updated, or
-    /// inserted later. This is `None` if the key was taken from the table instead of an event.
+    /// inserted later. This is `None` if the key was taken from the table instead of an event, or if the row was too
+    /// large to be read.
     pub hash: Option<String>,
     /// In place of [`Self::hash`], the hash that the row had when the key was taken from the table.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -66,13 +67,14 @@ impl KeyColumns {
     pub(crate) fn key_of<'a>(&self, cell: impl Fn(&str) -> Option<Value<'a>>) -> Box<str> {
         let text = |name: &str| match cell(name)? {
             Value::Text(bytes) => Some(bytes),
-            Value::Null | Value::Unchanged | Value::Binary(_) => None,
+            _ => None,
         };
         let entry = |name: &String| Some((name.clone(), str::from_utf8(text(name)?).ok()?.to_owned()));
         let key: Option<BTreeMap<_, _>> = self.key.iter().map(entry).collect();
         let key = key.unwrap_or_else(|| self.id.iter().filter_map(entry).collect());
         let id = self.id.as_ref().filter(|name| !key.contains_key(*name)).and_then(entry);
         let columns: Vec<_> = self.content.iter().filter(|name| cell(name).is_some()).cloned().collect();
+        let is_whole = !columns.iter().any(|name| matches!(cell(name), Some(Value::Omitted(_))));
         // The `postgres` crate computes the same hash in SQL.
         let mut hash = Sha256::new();
         for name in &columns {
@@ -84,7 +86,7 @@ impl KeyColumns {
             oid: self.oid,
             origins: self.origins_of(columns.iter().chain(key.keys())),
             key,
-            hash: Some(hex::encode(&hash.finalize()[..8])),
+            hash: is_whole.then(|| hex::encode(&hash.finalize()[..8])),
             adopted_hash: None,
             columns: Some(columns),
             id: id.map(|(_, value)| value),

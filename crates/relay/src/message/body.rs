@@ -4,6 +4,9 @@ use bytes::Bytes;
 
 use super::reason::{MappingError, Reason};
 
+/// The frame of a body of this size has an allocation of its own.
+const SHARED_BYTES_MIN: usize = 256 << 10;
+
 #[derive(Clone, Debug)]
 pub(crate) enum Body<'a> {
     /// A slice of a temporary buffer, such as the row's frame.
@@ -18,7 +21,21 @@ impl Default for Body<'_> {
 }
 
 impl Body<'_> {
-    /// Copies a borrowed body. Sharing the slice instead would keep the whole network buffer alive.
+    /// Keeps `frame` instead of copying the body out of it, if the body is large and the frame has little else.
+    pub(crate) fn sharing(self, frame: Option<&Bytes>) -> Self {
+        match (&self, frame) {
+            (Body::Borrowed(body), Some(frame))
+                if body.len() >= SHARED_BYTES_MIN
+                    && body.len() >= frame.len() - frame.len() / 16
+                    && frame.as_ptr_range().contains(&body.as_ptr()) =>
+            {
+                Body::Owned(frame.slice_ref(body))
+            }
+            _ => self,
+        }
+    }
+
+    /// Copies a borrowed body. See [`Self::sharing`].
     pub(crate) fn into_bytes(self) -> Bytes {
         match self {
             Body::Borrowed(bytes) => Bytes::copy_from_slice(bytes),

@@ -11,7 +11,7 @@ use super::header_value::HeaderValue;
 use super::limits::SHORT_STRING_BYTES_MAX;
 use super::reason::{MappingError, Reason};
 use crate::message::{Message, Parts};
-use crate::pgoutput::Position;
+use crate::pgoutput::{Position, ValuePlace};
 
 // Reserved entries of `StoredMessage::headers`, which are stored but not published as headers.
 const OUTBOX_ID: &str = "postrider_outbox_id";
@@ -51,6 +51,52 @@ pub struct StoredMessage {
     pub row: Option<Box<str>>,
     /// The event's remaining messages for extra routes, in order.
     pub further: Vec<StoredMessage>,
+    /// The values that the database has to add when it stores the message.
+    pub oversized: Option<Box<OversizedRow>>,
+}
+
+/// The values of an outbox row that are too large for the relay to build a message from them.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct OversizedRow {
+    /// The schema and the name of the outbox table.
+    pub table: (Box<str>, Box<str>),
+    /// The row's id, if it has a readable one.
+    pub id: Option<Box<str>>,
+    /// The values.
+    pub values: Vec<OversizedValue>,
+}
+
+/// One value of an [`OversizedRow`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct OversizedValue {
+    /// The name of its column.
+    pub column: Box<str>,
+    /// The length of its text.
+    pub bytes: usize,
+    /// Where its text is.
+    pub text: OversizedText,
+    /// Where it is stored.
+    pub target: OversizedTarget,
+}
+
+/// Where the text of an [`OversizedValue`] is.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum OversizedText {
+    /// The relay has read it.
+    Held(Bytes),
+    /// The source has left out the column with this index.
+    Omitted(usize, ValuePlace),
+}
+
+/// What an [`OversizedValue`] becomes in the quarantine row.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum OversizedTarget {
+    /// [`StoredMessage::body`].
+    Body,
+    /// The same, for a `bytea` value, whose text is hexadecimal.
+    BinaryBody,
+    /// A member of [`StoredMessage::row`].
+    Row,
 }
 
 impl From<&Message> for StoredMessage {
@@ -78,6 +124,7 @@ impl From<&Message> for StoredMessage {
             body: Some(message.to_body()),
             row: None,
             further: Vec::new(),
+            oversized: None,
         }
     }
 }
@@ -210,7 +257,11 @@ impl StoredMessage {
         let bad = self.bad_headers.iter().map(|(name, raw)| 32 + name.len() + raw.len()).sum::<usize>();
         let further = self.further.iter().map(StoredMessage::memory_bytes).sum::<usize>();
         let body = self.body.as_ref().map_or(0, Bytes::len);
-        size_of::<Self>() + texts + bad + headers.sum::<usize>() + body + further
+        let oversized = self.oversized.iter().flat_map(|row| &row.values).map(|value| match &value.text {
+            OversizedText::Held(text) => text.len(),
+            OversizedText::Omitted(..) => size_of::<OversizedValue>(),
+        });
+        size_of::<Self>() + texts + bad + headers.chain(oversized).sum::<usize>() + body + further
     }
 }
 

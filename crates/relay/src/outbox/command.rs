@@ -221,6 +221,7 @@ impl CommandLayout {
             Some(Value::Text(bytes)) => {
                 std::str::from_utf8(bytes).map_err(|_| format!("its column {name} is not valid UTF-8"))
             }
+            Some(Value::Omitted(_)) => Err(format!("its {name} is larger than limits.in_flight_bytes")),
             _ => Err(format!("it has no {name}")),
         };
         let id = text(self.id, "id")?.parse().map_err(|_| "its id is not a number".to_owned())?;

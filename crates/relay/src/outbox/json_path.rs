@@ -89,6 +89,14 @@ impl JsonPath {
         Some(self.unit.and_then(|unit| unit.format(&text)).map_or(text, Cow::Owned))
     }
 
+    /// The first of the path's columns that the source has left out, if any.
+    pub(crate) fn omitted<'a>(&self, values: &[Value<'a>]) -> Option<Value<'a>> {
+        match values.get(self.column)? {
+            value @ Value::Omitted(_) => Some(*value),
+            _ => self.or.as_ref().filter(|_| self.read_own(values).is_none())?.omitted(values),
+        }
+    }
+
     fn read_own<'a>(&self, values: &[Value<'a>]) -> Option<Cow<'a, str>> {
         let Some(Value::Text(document)) = values.get(self.column) else { return None };
         let document = std::str::from_utf8(document).ok()?;

@@ -98,8 +98,8 @@ pub(crate) struct Layout {
     pub(crate) extras: Vec<ColumnRef>,
     /// The index of the column `insert_order` of `postrider.outbox`.
     pub(crate) insert_order: Option<usize>,
-    /// The number of columns in the table.
-    pub(crate) width: usize,
+    /// The names of all columns of the table.
+    pub(crate) names: Vec<Box<str>>,
     /// The values of these paths are appended to each row as virtual columns.
     pub(crate) json_paths: Vec<JsonPath>,
 }
@@ -144,7 +144,8 @@ impl Layout {
             extras.extend(Some(locate("due_at", None)).filter(|column| column.index.is_some()));
         }
         let insert_order = locate("insert_order", None).index.filter(|_| is_standard);
-        Layout { table, columns, extras, insert_order, width: present.len(), json_paths }
+        let names = present.iter().map(|(name, _)| String::from_utf8_lossy(name).into()).collect();
+        Layout { table, columns, extras, insert_order, names, json_paths }
     }
 
     /// The configured columns that `before` had and this layout lacks.

@@ -4,12 +4,17 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::str::FromStr;
 
+use bytes::Bytes;
+
 use super::column_type::ColumnType;
-use super::columns::Columns;
+use super::columns::{Columns, Role};
 use super::json_path::is_json_path;
 use super::relation::{ColumnRef, Layout, RelationName};
 use crate::message::{Body, MappingError, Reason, check_body_size};
-use crate::pgoutput::Value;
+use crate::pgoutput::{Omitted, Value};
+
+/// The limit for a column that becomes a property or a single header. The mapping copies such a text several times.
+const SHORT_TEXT_BYTES_MAX: usize = 8 << 20;
 
 /// A row of an outbox table: its columns by role, and the extra ones.
 #[derive(Clone, Copy, Debug)]
@@ -18,7 +23,13 @@ pub(crate) struct Row<'a> {
     cells: Columns<Cell<'a>>,
     extras: &'a [ColumnRef],
     insert_order: Option<usize>,
+    /// The names of the table's columns.
+    pub(crate) names: &'a [Box<str>],
+    /// False if [`Self::oversized`] is certain to be empty.
+    has_large_values: bool,
     values: &'a [Value<'a>],
+    /// The frame that the values are borrowed from, if a message may keep it.
+    pub(crate) frame: Option<&'a Bytes>,
 }
 
 /// The value of one configured column in a row.
@@ -36,21 +47,50 @@ pub(crate) struct Cell<'a> {
 impl Layout {
     /// Calls `f` with the row for `values`, including the virtual columns for JSON paths.
     pub(crate) fn with_row<T>(&self, values: &[Value<'_>], f: impl FnOnce(&Row<'_>) -> T) -> T {
-        if self.json_paths.is_empty() {
-            return f(&self.row(values));
-        }
-        let json_paths: Vec<_> = self.json_paths.iter().map(|path| path.read(values)).collect();
-        let json_paths = json_paths.iter().map(|text| Value::from_text(text.as_deref()));
-        let all: Vec<_> = values.iter().copied().chain(json_paths).collect();
-        f(&self.row(&all))
+        self.with_row_of(None, values, f)
     }
 
-    fn row<'a>(&'a self, values: &'a [Value<'a>]) -> Row<'a> {
+    /// Like [`Self::with_row`], for values that are borrowed from `frame`.
+    pub(crate) fn with_row_of<T>(
+        &self,
+        frame: Option<&Bytes>,
+        values: &[Value<'_>],
+        f: impl FnOnce(&Row<'_>) -> T,
+    ) -> T {
+        if self.json_paths.is_empty() {
+            return f(&self.row(frame, values));
+        }
+        let json_paths: Vec<_> = self.json_paths.iter().map(|path| path.read(values)).collect();
+        let json_paths = self.json_paths.iter().zip(&json_paths);
+        let json_paths =
+            json_paths.map(|(path, text)| path.omitted(values).unwrap_or(Value::from_text(text.as_deref())));
+        let all: Vec<_> = values.iter().copied().chain(json_paths).collect();
+        f(&self.row(frame, &all))
+    }
+
+    fn row<'a>(&'a self, frame: Option<&'a Bytes>, values: &'a [Value<'a>]) -> Row<'a> {
         let mut cells = self.columns.map(|column| column.cell(values));
         if let Some(Value::Text(text)) = cells.traceparent.value {
             cells.traceparent.value = Some(trace_context(text));
         }
-        Row { table: &self.table, cells, extras: &self.extras, insert_order: self.insert_order, values }
+        let is_large = |value: &Value<'_>| match value {
+            Value::Text(text) => text.len() > SHORT_TEXT_BYTES_MAX,
+            other => matches!(other, Value::Omitted(_)),
+        };
+        let has_large_values = values.iter().any(is_large);
+        if has_large_values {
+            cells = Columns::from_fn(|role| match *cells.get(role) {
+                cell @ Cell { value: Some(Value::Text(text)), .. }
+                    if text.len() > SHORT_TEXT_BYTES_MAX
+                        && !matches!(role, Role::Payload | Role::Headers) =>
+                {
+                    Cell { value: Some(Value::TooLong(text)), ..cell }
+                }
+                cell => cell,
+            });
+        }
+        let Self { table, extras, insert_order, names, .. } = self;
+        Row { table, cells, extras, insert_order: *insert_order, values, frame, names, has_large_values }
     }
 }
 
@@ -104,6 +144,17 @@ impl<'a> Row<'a> {
         std::str::from_utf8(digits).ok()?.parse().ok()
     }
 
+    /// The mapped cells that are too large to be read, with the payload first.
+    pub(crate) fn oversized(&self) -> Vec<(Cell<'a>, Value<'a>)> {
+        if !self.has_large_values {
+            return Vec::new();
+        }
+        let roles = [Role::Payload].into_iter().chain(Role::ALL).map(|role| *self.cells.get(role));
+        let cells = roles.chain((0..self.extras.len()).map(|number| self.extra(number)));
+        let cells = cells.filter_map(|cell| Some((cell, cell.value?)));
+        cells.filter(|(_, value)| matches!(value, Value::Omitted(_) | Value::TooLong(_))).collect()
+    }
+
     /// A copy of the row in which the `headers` column is NULL.
     pub(crate) fn without_headers(&self) -> Row<'a> {
         let headers = Cell { value: self.headers.value.map(|_| Value::Null), ..self.headers };
@@ -116,7 +167,9 @@ impl<'a> Row<'a> {
         let mut object = BTreeMap::new();
         let mut add = |cell: &Cell<'a>| {
             let value = match cell.value {
-                None | Some(Value::Unchanged | Value::Binary(_)) => return,
+                None | Some(Value::Unchanged | Value::Binary(_) | Value::Omitted(_) | Value::TooLong(_)) => {
+                    return;
+                }
                 Some(_) if cell.is_default => return,
                 Some(Value::Null) => None,
                 Some(Value::Text(bytes)) => Some(String::from_utf8_lossy(bytes)),
@@ -149,7 +202,15 @@ impl<'a> Cell<'a> {
             Some(Value::Null) => Ok(None),
             Some(Value::Text(bytes)) => Ok(Some(bytes)),
             Some(Value::Unchanged | Value::Binary(_)) => Err(self.bad("was not sent as text")),
+            Some(Value::TooLong(text)) => Err(self.too_large(text.len())),
+            Some(Value::Omitted(json)) => {
+                Err(self.too_large(Omitted::decode(json).map_or(0, |value| value.bytes)))
+            }
         }
+    }
+
+    fn too_large(self, bytes: usize) -> MappingError {
+        (Reason::MessageTooLarge, format!("the column {} has {bytes} bytes as text", self.name))
     }
 
     /// The value as a message body of at most `max` bytes. `bytea` is decoded, and other types keep their
@@ -217,9 +278,9 @@ impl<'a> Cell<'a> {
         self.name.is_empty() && self.value.is_none()
     }
 
-    /// Compares the value with an `outbox.only` filter. A missing column always matches.
+    /// Compares the value with an `outbox.only` filter. A missing column or an omitted value always matches.
     pub(crate) fn matches_filter(self, wanted: &str) -> bool {
-        !self.is_present()
+        matches!(self.value, None | Some(Value::Omitted(_)))
             || self.text().is_ok_and(|actual| super::filter::matches(self.kind, actual, wanted))
     }
 

@@ -143,8 +143,7 @@ impl Assembler {
                 }
             }
             (None, b'c') => return self.on_commit(reader),
-            // The relay does not use a transaction's origin.
-            (Some(_), b'O') => {}
+            (Some(xid), b'O') => self.open.push(xid, Change::new(message)),
             (Some(xid), kind @ (b'R' | b'Y' | b'I' | b'U' | b'D' | b'T' | b'M')) => {
                 let subtransaction = Some(reader.u32("transaction id")?).filter(|own| *own != xid);
                 self.on_streamed_change(xid, subtransaction, kind, reader.rest())?;

@@ -8,6 +8,7 @@ use smallvec::SmallVec;
 
 use super::frame::Frame;
 use super::lsn::Lsn;
+use super::omitted::Omitted;
 
 /// One message, borrowed from its frame.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -33,6 +34,8 @@ pub(crate) enum Decoded<'a> {
     Truncate { relations: Vec<u32>, cascade: bool, restart_identity: bool },
     /// `M`: `pg_logical_emit_message`.
     Message { transactional: bool, lsn: Lsn, prefix: &'a [u8], content: &'a [u8] },
+    /// `M`, with a content that the source has left out.
+    OmittedMessage { transactional: bool, prefix: &'a [u8], content: Omitted },
     /// Any other message type. Its content is not read.
     Unknown(u8),
 }
@@ -68,6 +71,10 @@ pub(crate) enum Value<'a> {
     Text(&'a [u8]),
     /// `b`: only with `binary 'true'`, which we never ask for.
     Binary(&'a [u8]),
+    /// `o`: the JSON of an [`Omitted`].
+    Omitted(&'a [u8]),
+    /// A text that is far too long for its purpose, which the mapping must not copy. It never comes from a frame.
+    TooLong(&'a [u8]),
 }
 
 impl<'a> Value<'a> {
@@ -160,11 +167,16 @@ fn fields<'a>(reader: &mut Reader<'a>) -> Result<Decoded<'a>, DecodeError> {
         }
         b'T' => truncate(reader)?,
         b'M' => {
-            let transactional = reader.u8("message flags")? & 1 == 1;
+            let flags = reader.u8("message flags")?;
+            let transactional = flags & 1 == 1;
             let lsn = reader.lsn("message LSN")?;
             let prefix = reader.name("message prefix")?;
             let length = reader.length("content length")?;
-            Decoded::Message { transactional, lsn, prefix, content: reader.bytes(length, "content")? }
+            let content = reader.bytes(length, "content")?;
+            match Some(content).filter(|_| flags & Omitted::MESSAGE_FLAG != 0).and_then(Omitted::decode) {
+                Some(content) => Decoded::OmittedMessage { transactional, prefix, content },
+                None => Decoded::Message { transactional, lsn, prefix, content },
+            }
         }
         type_byte => Decoded::Unknown(type_byte),
     })
@@ -199,6 +211,12 @@ fn tuple<'a>(reader: &mut Reader<'a>) -> Result<Tuple<'a>, DecodeError> {
                 let length = reader.length("value length")?;
                 let bytes = reader.bytes(length, "value")?;
                 if type_byte == b't' { Value::Text(bytes) } else { Value::Binary(bytes) }
+            }
+            b'o' => {
+                let length = reader.length("value length")?;
+                let json = reader.bytes(length, "value")?;
+                Omitted::decode(json).ok_or(DecodeError { what: "description of an omitted value", at })?;
+                Value::Omitted(json)
             }
             _ => return Err(DecodeError { what: "type byte n, u, t or b of a value", at }),
         });

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
+
 use super::{Relay, Transaction};
 use crate::ack::ProtocolError;
 use crate::context::{Context, Notice, Now, QuarantineScope};
@@ -27,7 +29,13 @@ impl Relay {
                 self.transaction.index = self.transaction.index.saturating_add(rows);
                 self.mapper.set_backfill();
             }
-            Frame::Change(bytes) => self.read_change(&bytes)?,
+            Frame::Change(bytes) => {
+                if bytes.first() == Some(&b'O') {
+                    self.cx.acks.set_commit_time(now.unix_us);
+                    self.mapper.set_origin(now.unix_us);
+                }
+                self.read_change(&bytes)?;
+            }
             Frame::Message { transactional: true, prefix, content } => {
                 self.read_message(&prefix, &content)?;
             }
@@ -55,8 +63,8 @@ impl Relay {
         Position { commit_lsn: self.cx.acks.open().unwrap_or_default(), index: self.transaction.index }
     }
 
-    fn read_change(&mut self, bytes: &[u8]) -> Result<(), ProtocolError> {
-        let item = match self.mapper.map_change(bytes, self.next_position()) {
+    fn read_change(&mut self, bytes: &Bytes) -> Result<(), ProtocolError> {
+        let item = match self.mapper.map_frame(bytes, self.next_position()) {
             Ok(item) => item,
             // An undecodable INSERT may be an event, so it is quarantined instead of skipped.
             Err(error) if bytes.first() == Some(&b'I') => Item::Event(

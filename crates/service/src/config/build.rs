@@ -22,6 +22,9 @@ pub fn server(config: &Config) -> Result<Server, ConfigError> {
     })
 }
 
+/// A row of this size is read whole whatever the limits are, so that it can be quarantined even if it has been deleted.
+const WHOLE_ROW_BYTES: usize = 64 << 20;
+
 /// Returns the slot, publication and tables that the relay reads, with the columns it requires.
 pub fn target(config: &Config) -> Result<RelayTarget, ConfigError> {
     let postgres = &config.postgres;
@@ -45,6 +48,10 @@ pub fn target(config: &Config) -> Result<RelayTarget, ConfigError> {
     target.message_ids = routes.map(|route| route.message.id.clone()).collect();
     target.uuids = uuids(config);
     target.archive.clone_from(&config.prune.archive_table);
+    target.message_bytes_max = mapping.message_bytes_max;
+    // The text of a `bytea` value has twice its size.
+    let legal_row_bytes = 2 * mapping.message_bytes_max + (4 << 20);
+    target.row_bytes_max = config.limits.in_flight_bytes.max(legal_row_bytes).max(WHOLE_ROW_BYTES);
     Ok(target)
 }
 

@@ -78,6 +78,7 @@ const WEEKLY: &[&str] = &[
     // relay under a steady load.
     "postrider/real quarantine::list_and_show::extended::large_list",
     "postrider/real inbox::history::extended::a_long_history",
+    "postrider/real replication::large_rows::extended::rows_of_hundreds",
     "postrider/faults relay::memory::extended::broker_outage",
     "postrider/faults relay::memory::extended::large_transaction",
     "postrider/faults relay::sigterm::extended::a_stop_during_a_backlog",

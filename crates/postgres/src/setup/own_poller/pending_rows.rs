@@ -25,6 +25,8 @@ pub(super) const WHAT: &str = "compare the pending events with the outbox";
 
 /// The most changes to examine.
 pub(super) const CHANGES_MAX: u32 = 30_000;
+/// Larger rows are not examined.
+const ROW_BYTES_MAX: u32 = 16 << 20;
 
 /// A query for the slot's first messages, which consumes nothing. After a crash, the slot is behind the stored position, so
 /// not each of them `is_pending`.
@@ -84,7 +86,8 @@ async fn decoded_keys(admin: &Admin, target: &RelayTarget, key: &TableKey) -> Re
     };
     let copies = format!(
         "select e.outbox, e.types, e.cells from postrider.existing e join postrider.relay r using (slot)
-         where slot = {} and (e.number <= 0 or e.number > r.existing_sent) order by e.number limit {CHANGES_MAX}",
+         where slot = {} and (e.number <= 0 or e.number > r.existing_sent)
+           and (select sum(length(cell)) from unnest(e.cells) cell) <= {ROW_BYTES_MAX} order by e.number limit {CHANGES_MAX}",
         literal(target.slot())
     );
     for_each(admin, Operation::Backfill, &copies, |row| {
@@ -94,7 +97,7 @@ async fn decoded_keys(admin: &Admin, target: &RelayTarget, key: &TableKey) -> Re
     })
     .await?;
     let changes = format!(
-        "select data from ({}) c where is_pending or get_byte(data, 0) = ascii('R')",
+        "select data from ({}) c where is_pending and length(data) <= {ROW_BYTES_MAX} or get_byte(data, 0) = ascii('R')",
         decoded_changes(target)
     );
     for_each(admin, Operation::Replicate, &changes, |row| read(row.get("data"))).await?;
@@ -112,6 +115,7 @@ async fn captured_keys(
     let (slot, oid, mut keys) = (literal(target.slot()), outbox.oid, Vec::new());
     let captured = format!(
         "select columns, {} as cells from postrider.captured where slot = {slot} and seq >= {first}
+           and octet_length(cells) <= {ROW_BYTES_MAX}
            and outbox in (select number from postrider.capture_triggers({slot}) where relation = {oid})
          order by seq limit {CHANGES_MAX}",
         admin.0.encoding.bytes("cells")

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use postrider_relay::{Frame, Lsn, Watermark};
+use postrider_relay::{Frame, Lsn, ValuePlace, Watermark};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
@@ -20,19 +20,22 @@ use crate::connect::sqlstate::Operation;
 use crate::error::Error;
 use crate::preflight;
 use crate::source::backfill::frames;
-use crate::source::read_ahead::wait_for_room;
+use crate::source::large_row::LargeRow;
+use crate::source::read_ahead::{wait_before_reading, wait_for_room};
+use crate::sql::pieces::pieces;
+use crate::sql::quote::literal;
 use crate::sql::target::RelayTarget;
 
 /// Rows per page. After a crash, the backfill resumes at the first incomplete page.
 pub(super) const PAGE_ROWS: u64 = 200;
 /// A page of large rows is read in parts of about this size. Each part is held in memory, so that the server never waits
-/// for a relay whose buffer is full.
-const PART_BYTES: i64 = 1024 * 1024;
+/// for a relay whose buffer is full. A larger row is read by itself, in pieces.
+const PART_BYTES: usize = 1024 * 1024;
 /// Long enough to read a row of the largest size.
 const READ_TIMEOUT: Duration = Duration::from_secs(600);
-/// How many frames are read ahead. At most one of them is large. With this number, a large frame fills a part by itself, so
-/// the next part is queried while that frame waits.
+/// How many frames are read ahead. At most one of them is large.
 const BUFFER_FRAMES: usize = 16;
+const READ_ROWS: &str = "read the backfill rows";
 /// How often progress is stored.
 const RECORD_EVERY: Duration = Duration::from_millis(200);
 /// How often progress is logged.
@@ -47,6 +50,7 @@ pub struct BackfillReader {
     _tasks: JoinSet<()>,
     progress: Progress,
     logged_at: Instant,
+    stream_waits_since: SystemTime,
 }
 
 /// Backfill progress, shared with the task that stores it.
@@ -78,7 +82,17 @@ impl BackfillReader {
             lsn: inspection.record.and_then(|record| record.existing_lsn).unwrap_or_default(),
             pages: pages + 1..=progress.last_page(),
             frames,
+            row_bytes_max: target.row_bytes_max,
         };
+        let waited = admin
+            .query(
+                "read the age of the backfill",
+                Operation::Relay,
+                include_str!("age.sql"),
+                &[target.slot()],
+            )
+            .await?;
+        let waited = waited.first().and_then(|row| Duration::try_from_secs_f64(row.get("seconds")).ok());
         let mut tasks = JoinSet::new();
         tasks.spawn(reader.read());
         tasks.spawn(progress.clone().record());
@@ -88,7 +102,13 @@ impl BackfillReader {
             _tasks: tasks,
             progress,
             logged_at: Instant::now(),
+            stream_waits_since: SystemTime::now() - waited.unwrap_or_default(),
         })
+    }
+
+    /// The time since which the slot's events may have been waiting behind the backfill, even across restarts.
+    pub fn stream_waits_since(&self) -> SystemTime {
+        self.stream_waits_since
     }
 
     /// Returns the next frame, or waits forever after the last one. Cancel safe.
@@ -172,6 +192,7 @@ struct Reader {
     lsn: Lsn,
     pages: std::ops::RangeInclusive<u64>,
     frames: mpsc::Sender<Result<Frame, Error>>,
+    row_bytes_max: usize,
 }
 
 impl Reader {
@@ -194,27 +215,58 @@ impl Reader {
         self.send(Frame::Skip(u32::try_from(from).unwrap_or(u32::MAX))).await?;
         let (mut from, to) = (from.cast_signed(), to.cast_signed());
         let mut is_first = page == *self.pages.start();
-        for end in self.ends_of_parts(from, to).await? {
-            self.send_part(from, end, is_first).await?;
-            (from, is_first) = (end, false);
+        let parameters: [Parameter<'_>; 3] =
+            [(&self.slot, Type::TEXT), (&from, Type::INT8), (&to, Type::INT8)];
+        let (sizes, mut part_bytes) = (self.query(include_str!("row_sizes.sql"), &parameters).await?, 0);
+        for row in sizes {
+            let number: i64 = row.get("number");
+            let bytes = usize::try_from(row.get::<_, i64>("bytes")).unwrap_or(usize::MAX);
+            part_bytes += bytes;
+            if bytes > PART_BYTES {
+                self.send_part(from, number - 1, is_first).await?;
+                self.send_large_row(number, bytes).await?;
+            } else if part_bytes >= PART_BYTES {
+                self.send_part(from, number, is_first).await?;
+            } else {
+                continue;
+            }
+            (from, is_first, part_bytes) = (number, false, 0);
         }
+        self.send_part(from, to, is_first).await?;
         self.send(Frame::Commit { commit_lsn: self.lsn, end_lsn: Lsn(page) }).await
     }
 
-    /// Divides the rows after `from` and up to `to` into parts, and returns the last number of each.
-    async fn ends_of_parts(&self, from: i64, to: i64) -> Result<Vec<i64>, Error> {
-        let parameters: [Parameter<'_>; 3] =
-            [(&self.slot, Type::TEXT), (&from, Type::INT8), (&to, Type::INT8)];
-        let (mut ends, mut bytes) = (Vec::new(), 0);
-        for row in self.query(include_str!("row_sizes.sql"), &parameters).await? {
-            bytes += row.get::<_, i64>("bytes");
-            if bytes >= PART_BYTES {
-                ends.push(row.get("number"));
-                bytes = 0;
+    async fn send_large_row(&self, number: i64, bytes: usize) -> Result<(), Error> {
+        wait_before_reading(&self.frames, bytes).await.map_err(|_| closed())?;
+        let statement = format!(
+            "select outbox, width, length(cell) as bytes, {} as piece
+             from (select outbox, cardinality(cells) as width, unnest(cells) as cell from postrider.existing
+                   where slot = {} and number = {number} offset 0) c",
+            pieces("cell"),
+            literal(&self.slot)
+        );
+        let (mut message, mut missing) = (LargeRow::new(bytes, self.row_bytes_max), 0);
+        let length = |row: &Row, column| row.get::<_, i32>(column).cast_unsigned() as usize;
+        let read = self.admin.0.client.for_each_row(&statement, &[], |row| {
+            if message.out.is_empty() {
+                message.begin_insert(row.get("outbox"), length(&row, "width"));
             }
+            let Some(piece) = row.get::<_, Option<&[u8]>>("piece") else { return message.push_empty(b'n') };
+            if missing == 0 {
+                missing = length(&row, "bytes");
+                message.begin_value(missing);
+            }
+            message.append(piece);
+            missing -= piece.len();
+            if missing == 0 {
+                message.end_value(|| ValuePlace::Backfill { number });
+            }
+        });
+        self.admin.with_timeout(READ_ROWS, Operation::Relay, READ_TIMEOUT, read).await?;
+        if message.out.is_empty() {
+            return Err(Error::outage(READ_ROWS, "a row has been deleted"));
         }
-        ends.push(to);
-        Ok(ends)
+        self.send(Frame::Change(message.finish())).await
     }
 
     async fn send_part(&self, from: i64, to: i64, is_first: bool) -> Result<(), Error> {
@@ -227,14 +279,15 @@ impl Reader {
     }
 
     async fn query(&self, statement: &str, parameters: &[Parameter<'_>]) -> Result<Vec<Row>, Error> {
-        self.admin
-            .query_within("read the backfill rows", Operation::Relay, READ_TIMEOUT, statement, parameters)
-            .await
+        self.admin.query_within(READ_ROWS, Operation::Relay, READ_TIMEOUT, statement, parameters).await
     }
 
     async fn send(&self, frame: Frame) -> Result<(), Error> {
-        let closed = || Error::Outage("the backfill was closed".into());
         wait_for_room(&self.frames, &frame).await.map_err(|_| closed())?;
         self.frames.send(Ok(frame)).await.map_err(|_| closed())
     }
+}
+
+fn closed() -> Error {
+    Error::Outage("the backfill was closed".into())
 }

@@ -11,15 +11,18 @@ use crate::connect::sqlstate::Operation;
 use crate::error::Error;
 use crate::preflight::own_tables::blame_own_tables;
 use crate::source::backfill::frames;
+use crate::source::large_row::LargeRow;
+use crate::source::polling::large_record::LargeRecord;
 use crate::source::polling::lease::Lease;
 use crate::source::polling::rounds::Horizon;
 use crate::source::polling::trigger_versions::TriggerVersions;
+use crate::sql::pieces::pieces;
 
-/// The limits of a page. At most two pages are in memory: one being consumed and one read ahead.
+/// The limits of a page. At most two pages are in memory: one being consumed and one read ahead. A row that
+/// exceeds a page ends it, and is read in pieces.
 const PAGE_ROWS: u32 = 1000;
 const PAGE_BYTES: u32 = 2 << 20;
-/// A row of this size takes much longer to read than a login.
-const HUGE_ROW_BYTES: usize = 16 << 20;
+const READ_EVENTS: &str = "read the captured events";
 /// Long enough for one row of the maximum size. The rounds notice an unresponsive server much earlier.
 const PAGE_TIMEOUT: Duration = Duration::from_secs(120);
 /// The table number of `postrider.command`.
@@ -34,6 +37,7 @@ pub(super) struct Reader {
     triggers: Option<TriggerVersions>,
     /// The columns of the last Relation message of each table.
     layouts: HashMap<u32, Layout>,
+    row_bytes_max: usize,
 }
 
 struct Layout {
@@ -68,9 +72,10 @@ impl Reader {
         tables: Vec<FollowedTable>,
         end: Option<Lsn>,
         triggers: Option<TriggerVersions>,
+        row_bytes_max: usize,
     ) -> Self {
         let limit = end.map_or(i64::MAX, |Lsn(end)| end.cast_signed() - 1);
-        Self { lease, tables, limit, triggers, layouts: HashMap::new() }
+        Self { lease, tables, limit, triggers, layouts: HashMap::new(), row_bytes_max }
     }
 
     /// Reads until an error occurs, a trigger has changed or the task is aborted. A changed trigger closes `pages`.
@@ -88,11 +93,11 @@ impl Reader {
             let Lease { admin, arguments, .. } = &self.lease;
             let are_current = self.triggers.as_ref().map_or("true", |triggers| &triggers.are_current);
             let sql = format!(
-                "select *, {are_current} as are_current
+                "select seq, outbox, at, columns, length(cells) as bytes,
+                   case when length(cells) <= {PAGE_BYTES} then cells end as cells, {are_current} as are_current
                  from postrider.read_captured({arguments}, {last}, {safe}, {PAGE_ROWS}, {PAGE_BYTES})"
             );
-            let query =
-                admin.query_within("read the captured events", Operation::Poll, PAGE_TIMEOUT, &sql, &[]);
+            let query = admin.query_within(READ_EVENTS, Operation::Poll, PAGE_TIMEOUT, &sql, &[]);
             let rows = match query.await {
                 Ok(rows) => rows,
                 Err(error) => return Err(blame_own_tables(admin, error).await),
@@ -101,21 +106,14 @@ impl Reader {
                 break;
             }
             last = rows.last().map_or(safe, |row| row.get("seq"));
-            let page = self.encode(&rows)?;
-            let is_huge = rows.iter().any(|row| row.raw_size_bytes() > HUGE_ROW_BYTES);
-            drop(rows);
-            // A connection never shrinks its read buffer. The old one is still good if another cannot be opened.
-            if is_huge && let Ok(lease) = self.lease.on_new_connection().await {
-                self.lease = lease;
-            }
-            permit.send(page);
+            permit.send(self.encode(&rows).await?);
         }
         // If the rounds have ended, their result says why.
         drop(pages);
         std::future::pending().await
     }
 
-    fn encode(&mut self, rows: &[Row]) -> Result<Vec<Frame>, Error> {
+    async fn encode(&mut self, rows: &[Row]) -> Result<Vec<Frame>, Error> {
         let mut page = Vec::with_capacity(3 * rows.len() + 1);
         let mut columns = "";
         for row in rows {
@@ -129,10 +127,30 @@ impl Reader {
             if self.layouts.get(&table).is_none_or(|layout| layout.text != columns) {
                 page.push(self.describe(table, columns)?);
             }
-            page.push(self.layouts[&table].insert(table, row.get("cells")));
+            page.push(match row.get("cells") {
+                Some(cells) => self.layouts[&table].insert(table, cells),
+                None => self.read_large_row(table, row).await?,
+            });
             page.push(Frame::Commit { commit_lsn, end_lsn: Lsn(commit_lsn.0 + 1) });
         }
         Ok(page)
+    }
+
+    async fn read_large_row(&self, table: u32, row: &Row) -> Result<Frame, Error> {
+        let (Lease { admin, arguments, .. }, layout) = (&self.lease, &self.layouts[&table]);
+        let (seq, bytes) = (row.get("seq"), row.get::<_, i32>("bytes").cast_unsigned());
+        let statement = format!(
+            "select {} from (select {} as record from postrider.captured
+               where slot = (select slot from (values ({arguments})) lease (slot)) and seq = {seq} offset 0) c",
+            pieces("record"),
+            admin.0.encoding.captured_bytes()
+        );
+        let mut message = LargeRow::new(bytes as usize, self.row_bytes_max);
+        message.begin_insert(table, layout.width);
+        let mut record = LargeRecord::new(message, seq, &layout.omitted);
+        let read = admin.0.client.for_each_row(&statement, &[], |row| record.read(row.get(0)));
+        admin.with_timeout(READ_EVENTS, Operation::Poll, PAGE_TIMEOUT, read).await?;
+        record.finish().ok_or_else(|| Error::outage(READ_EVENTS, "a row has been deleted"))
     }
 
     /// Records a table's new columns and returns their Relation message.

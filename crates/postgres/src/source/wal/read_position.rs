@@ -41,6 +41,7 @@ impl ReadPosition {
                 Some((&[b'I', oid @ ..], _)) if Some(oid) != self.own_table => {
                     self.last_event = self.last_commit;
                 }
+                Some((&[b'M', flags, ..], _)) if flags & 1 == 1 => self.last_event = self.last_commit,
                 _ => {}
             },
             _ => {}

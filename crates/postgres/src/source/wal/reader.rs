@@ -3,14 +3,15 @@
 use std::convert::Infallible;
 
 use pgwire_replication::protocol::BackendMessage;
-use tokio::io::{AsyncBufReadExt as _, AsyncRead, BufReader};
+use tokio::io::{AsyncBufReadExt as _, AsyncRead, AsyncReadExt as _, BufReader};
 use tokio::sync::mpsc;
 use tokio::task::coop::consume_budget;
 
 use crate::connect::wire::{Reader, WireError};
-use crate::source::read_ahead::wait_for_room;
+use crate::source::read_ahead::{wait_before_reading, wait_for_room};
 use crate::source::wal::arrivals::{Arrivals, ObservedSocket};
 use crate::source::wal::decode::{Content, Received, decode, open_envelope};
+use crate::source::wal::oversized::read_oversized;
 use crate::source::wal::status::StatusUpdates;
 use crate::source::wal::streamed::{Doubt, StreamedTransactions};
 
@@ -41,15 +42,18 @@ pub(super) async fn read_frames(
     frames: &mpsc::Sender<Result<Received, End>>,
     arrivals: &Arrivals,
     status: &StatusUpdates,
+    row_bytes_max: usize,
 ) -> Result<Infallible, End> {
     let mut socket = BufReader::with_capacity(READ_BYTES, ObservedSocket::new(socket, arrivals));
     let mut reader = Reader::for_session();
     loop {
-        let message = read_message(&mut reader, &mut socket).await.map_err(|error| {
+        let is_in_block = streamed.as_ref().is_some_and(StreamedTransactions::is_in_block);
+        let message = read_message(&mut reader, &mut socket, frames, is_in_block, row_bytes_max).await;
+        let message = message.map_err(|error| {
             let doubt = streamed.as_ref().and_then(|streamed| streamed.on_error(&error));
             doubt.map_or(End::Failed(error), End::Doubt)
         })?;
-        if !message.is_copy_data() || streamed.as_ref().is_some_and(StreamedTransactions::is_in_block) {
+        if !message.is_copy_data() || is_in_block {
             consume_budget().await;
         }
         // A server that shuts down also sends `CommandComplete` before it closes the connection.
@@ -77,11 +81,24 @@ pub(super) async fn read_frames(
 async fn read_message(
     reader: &mut Reader,
     socket: &mut BufReader<ObservedSocket<'_, impl AsyncRead + Unpin>>,
+    frames: &mpsc::Sender<Result<Received, End>>,
+    is_in_block: bool,
+    row_bytes_max: usize,
 ) -> Result<BackendMessage, WireError> {
     socket.get_mut().is_inside_data = socket.fill_buf().await?.starts_with(b"d");
-    let message = reader.read(socket).await;
+    let mut header = [0; 5];
+    socket.read_exact(&mut header).await?;
+    let [tag, length @ ..] = header;
+    let length = (u32::from_be_bytes(length) as usize).saturating_sub(length.len());
+    wait_before_reading(frames, length).await.map_err(WireError::connection)?;
+    let message = if tag == b'd' && length > row_bytes_max {
+        let payload = Box::pin(read_oversized(&mut *socket, length, is_in_block, row_bytes_max)).await?;
+        BackendMessage { tag, payload }
+    } else {
+        reader.read_one(&mut header.chain(&mut *socket)).await?
+    };
     socket.get_mut().is_inside_data = false;
-    message
+    Ok(message)
 }
 
 async fn send(frames: &mpsc::Sender<Result<Received, End>>, received: Received) -> Result<(), WireError> {

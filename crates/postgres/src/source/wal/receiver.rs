@@ -43,6 +43,7 @@ impl Receiver {
         Walsender { socket, pid }: Walsender,
         report_every: Duration,
         streamed: Option<StreamedTransactions>,
+        row_bytes_max: usize,
     ) -> Self {
         let (sender, frames) = mpsc::channel(BUFFER_FRAMES);
         let (shared, mut task) = (Arc::new(Shared::default()), JoinSet::new());
@@ -50,7 +51,16 @@ impl Receiver {
         task.spawn(async move {
             let (mut reader, writer) = tokio::io::split(socket);
             let read = async {
-                match read_frames(&mut reader, streamed, &sender, &state.arrivals, &state.status).await {
+                match read_frames(
+                    &mut reader,
+                    streamed,
+                    &sender,
+                    &state.arrivals,
+                    &state.status,
+                    row_bytes_max,
+                )
+                .await
+                {
                     Err(End::Failed(error)) => error,
                     Err(doubt @ End::Doubt(_)) => {
                         sender.send(Err(doubt)).await.ok();
@@ -131,7 +141,7 @@ mod tests {
     async fn read_ahead(messages: &[Vec<u8>]) -> Vec<Vec<Frame>> {
         let input: Vec<u8> = messages.iter().flat_map(|message| copy_data(message)).collect();
         let walsender = Walsender { socket: Box::new(join(Cursor::new(input), sink())), pid: 1 };
-        let mut receiver = Receiver::spawn(walsender, Duration::from_secs(60), None);
+        let mut receiver = Receiver::spawn(walsender, Duration::from_secs(60), None, usize::MAX);
         let mut groups = Vec::new();
         loop {
             // The reader shares this thread, and never waits for its input.
@@ -168,7 +178,7 @@ mod tests {
         let without_frames = Cursor::new(b"C\0\0\0\x05\0".repeat(100_000));
         let (writer, mut server) = duplex(1024);
         let walsender = Walsender { socket: Box::new(join(without_frames, writer)), pid: 1 };
-        let mut receiver = Receiver::spawn(walsender, Duration::from_secs(60), None);
+        let mut receiver = Receiver::spawn(walsender, Duration::from_secs(60), None, usize::MAX);
         assert_eq!(server.read_u8().await.expect("a status update"), b'd');
         assert!(receiver.try_next().is_none(), "the reader has kept the thread until the end of its input");
     }

@@ -62,6 +62,7 @@ fn message() -> impl Strategy<Value = StoredMessage> {
             bad_headers: Vec::new(),
             body,
             row,
+            oversized: None,
             further: Vec::new(),
         }
     })

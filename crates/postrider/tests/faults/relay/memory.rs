@@ -14,6 +14,8 @@ use crate::support::{LIMIT, Options, Scenario, run_scenario, size, survives};
 
 /// The allowed peak RSS with the default limits.
 const PEAK_BYTES: u64 = 192 << 20;
+/// The allowed RSS of a relay whose buffer is empty.
+const BASE_BYTES: u64 = 64 << 20;
 const LARGEST_ROW: u32 = 50_000_000;
 
 fn limit() -> Duration {
@@ -99,7 +101,7 @@ mod extended {
     }
 
     #[tokio::test]
-    async fn huge_row_uses_at_most_four_times_its_size() -> Result<()> {
+    async fn huge_row_uses_at_most_three_times_its_size() -> Result<()> {
         // RabbitMQ 4 accepts only 16 MiB by default.
         let settings = vec![("max_message_size".to_owned(), "67108864".to_owned())];
         let broker = Some(RabbitMqOptions { settings, ..RabbitMqOptions::default() });
@@ -111,7 +113,7 @@ mod extended {
             let row =
                 Backlog { transactions: 1, events: 1, payload_bytes: LARGEST_ROW, ..Backlog::default() };
             scenario.env.write_backlog(&row).await?;
-            let peak = PEAK_BYTES + 4 * u64::from(LARGEST_ROW);
+            let peak = BASE_BYTES + 3 * u64::from(LARGEST_ROW);
             expect_bounded_memory(scenario, "huge row", 1, walsender, peak).await
         })
         .await
@@ -130,7 +132,7 @@ mod extended {
             let used = scenario.relay().usage()?.peak_rss_bytes;
             println!("huge poisonous row: peak RSS {} MiB", used >> 20);
             ensure!(
-                used <= PEAK_BYTES + 4 * u64::from(LARGEST_ROW),
+                used <= BASE_BYTES + 3 * u64::from(LARGEST_ROW),
                 "peak RSS of {used} bytes exceeds the limit"
             );
             let id = found.rows()[0].message_id.clone().unwrap_or_default();

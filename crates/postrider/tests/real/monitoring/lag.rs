@@ -3,9 +3,9 @@
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
-use testenv::{LIMIT, Link, Protocol, eventually};
+use testenv::{LIMIT, Link, Protocol, Source, eventually};
 
-use crate::support::{RelayProcess, TestEnv};
+use crate::support::{BINARY, RelayProcess, TestEnv};
 
 const LAG: &str = "postrider_lag_seconds";
 const IN_FLIGHT: &str = "postrider_in_flight_events";
@@ -118,6 +118,33 @@ async fn a_new_session_does_not_reset_the_lag() -> Result<()> {
     assert!(lag >= 3.0, "{lag}");
 
     blocker.batch_execute("commit").await?;
+    relay.wait_metric(LAG, &[], 0.0).await?;
+    relay.expect_drain().await
+}
+
+#[tokio::test]
+async fn a_restart_during_a_recovery_does_not_reset_the_lag() -> Result<()> {
+    let scope = TestEnv::scope_with_schema("lag_recovery").await?;
+    let mut env = TestEnv::connect(testenv::TestEnv::with_source(scope, BINARY, Source::Wal).await?).await?;
+    env.execute(&format!("select pg_drop_replication_slot('{}')", env.name())).await?;
+    env.write_event().await?;
+    let link = Link::start(env.scope.addresses().rabbitmq_port, Protocol::Amqp)?;
+    env.set("rabbitmq.url", &link.through(&env.scope.amqp_url()));
+    env.set("recover.auto", "true");
+    env.program = env.admin.clone();
+    link.refuse().await?;
+    let mut relay = RelayProcess::start(&env.program)?;
+    relay.wait_metric(IN_FLIGHT, &[], 1.0).await?;
+    env.write_event().await?;
+    let committed = Instant::now();
+    relay.kill().await?;
+    tokio::time::sleep(Duration::from_secs(3)).await;
+
+    let mut relay = RelayProcess::start(&env.program)?;
+    relay.wait_metric(IN_FLIGHT, &[], 1.0).await?;
+    let (waited, lag) = (committed.elapsed().as_secs_f64(), relay.metric(LAG).await?);
+    assert!(lag >= waited - 0.5, "{lag} s after {waited} s");
+    link.accept().await?;
     relay.wait_metric(LAG, &[], 0.0).await?;
     relay.expect_drain().await
 }

@@ -2,6 +2,8 @@
 
 mod distant_broker;
 mod encodings;
+mod large_rows;
+mod origins;
 mod partitions;
 mod publication_changes;
 mod publication_checks;

@@ -40,7 +40,7 @@ fn try_map(
         columns: Columns::default().map(|source| place(&source.column)),
         extras: extras.iter().map(|extra| place(&extra.column)).collect(),
         insert_order: None,
-        width: COLUMNS.len(),
+        names: Vec::new(),
         json_paths: Vec::new(),
     };
     let text = |text: &'static str| Value::Text(text.as_bytes());

@@ -147,8 +147,15 @@ impl Settings {
         let unlisted = Unlisted::of(&inspection, &self.listed);
         let (tables, routes) = (unlisted.polled_tables(&inspection, target), unlisted.routes().to_vec());
         let source_identity = preflight::source_identity(&admin, Source::Polling).await?;
-        let stream =
-            PollStream::start(lease, self.polling.interval, tables.clone(), self.end, triggers).await?;
+        let stream = PollStream::start(
+            lease,
+            self.polling.interval,
+            tables.clone(),
+            self.end,
+            triggers,
+            target.row_bytes_max,
+        )
+        .await?;
         info!(%holder, "this relay has the lease and polls {}", admin.endpoint());
 
         let server = admin.pinned_server();

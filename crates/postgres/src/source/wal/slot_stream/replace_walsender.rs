@@ -102,13 +102,14 @@ impl SlotStream {
         let replacement =
             Replacement { session_admin: admin, target, old_pid: self.walsender_pid(), protocol, start };
         let (finish_old, report_every) = (self.receiver.finish(), self.session.report_every);
+        let row_bytes_max = self.session.target.row_bytes_max;
         self.replacement.insert(JoinSet::new()).spawn(async move {
             let streamed = match StreamedTransactions::prepare(protocol, &connection, scope).await {
                 Ok(streamed) => streamed,
                 Err(obstacle) => return Ok(Err(obstacle)),
             };
             let walsender = replacement.run(finish_old).await?;
-            Ok(Ok(Receiver::spawn(walsender, report_every, streamed)))
+            Ok(Ok(Receiver::spawn(walsender, report_every, streamed, row_bytes_max)))
         });
     }
 

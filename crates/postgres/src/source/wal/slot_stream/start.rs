@@ -50,7 +50,7 @@ impl SlotStream {
                 Err(obstacle) => (Protocol::AtCommit, None, Some(obstacle)),
             };
         let walsender = open(admin, target, start.unwrap_or_default(), protocol).await?;
-        let receiver = Receiver::spawn(walsender, report_every, streamed);
+        let receiver = Receiver::spawn(walsender, report_every, streamed, target.row_bytes_max);
         let statement = relay_row::opened(&inspection);
         admin.execute("record the start", Operation::Relay, &statement, target.slot()).await?;
         preflight::record_coverage(admin, target, &mut inspection, Mode::Stream).await?;

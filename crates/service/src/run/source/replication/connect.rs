@@ -240,6 +240,8 @@ async fn open_session(
     let stream = SlotStream::resume(admin, &session_target, *report_every, start, protocol).await?;
     tables::record_takeover(admin, target, listed, &inspection).await?;
     let backfill = if sends_backfill { Some(BackfillReader::open(admin, target).await?) } else { None };
+    let lag =
+        StreamLag::new(backfill.as_ref().map_or_else(SystemTime::now, BackfillReader::stream_waits_since));
     let walsender_pid = stream.walsender_pid();
     info!(walsender_pid, "the replication slot streams from {}", admin.endpoint());
 
@@ -268,7 +270,7 @@ async fn open_session(
         last_frame_at: Instant::now(),
         superseded: Box::pin(admin.wait_until_superseded()),
         stall: StallDetector::default(),
-        lag: StreamLag::new(SystemTime::now()),
+        lag,
     });
     Ok(Connected { session, description, start, inspection })
 }
