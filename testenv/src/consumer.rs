@@ -197,6 +197,17 @@ pub async fn drain(queue: &Queue) -> Result<Vec<Delivery>> {
     Ok(deliveries)
 }
 
+/// Consumes the messages that `queue` has now. Unlike [`drain`], this works with a single active consumer.
+pub async fn take_ready(queue: &Queue) -> Result<Vec<Delivery>> {
+    let ready = queue.depth().await? as usize;
+    let consumer = Consumer::start(queue).await?;
+    crate::eventually("the queue's messages", crate::LIMIT, async || {
+        Ok((consumer.count() >= ready).then_some(()))
+    })
+    .await?;
+    consumer.stop().await
+}
+
 impl Record {
     fn lock(&self) -> MutexGuard<'_, Arrived> {
         self.arrived.lock().unwrap_or_else(PoisonError::into_inner)

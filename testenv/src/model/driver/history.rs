@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use super::Driver;
 use super::database::OPERATOR;
-use crate::consumer::{Delivery, Queue, drain};
+use crate::consumer::{Delivery, Queue, take_ready};
 use crate::model::reference::Model;
 use crate::model::step::{RelayName, Route};
 use crate::process::{Account, WorkDir};
@@ -35,7 +35,7 @@ impl Driver<'_> {
             ensure!(is_malformed && output.stderr.contains("Correct its row"), "start a consumer: {output}");
             return queue.delete().await;
         }
-        let arrived = drain(&queue).await?;
+        let arrived = take_ready(&queue).await?;
         queue.delete().await?;
         // A binding also lets the relay deliver what it has stored. Those messages do not count.
         let history: Vec<_> =

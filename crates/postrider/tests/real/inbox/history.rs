@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use testenv::consumer::{Delivery, Queue, Value, drain};
+use testenv::consumer::{Delivery, Queue, Value, take_ready};
 use testenv::eventually;
 use testenv::process::{Account, WorkDir};
 use testenv::relay::Program;
@@ -32,13 +32,13 @@ impl Analytics {
         })
     }
 
-    async fn expect_queue(&self, ids: &[&String]) -> Result<()> {
-        let arrived = drain(&self.queue).await?;
+    async fn expect_queue(&self, ids: &[&String]) -> Result<Vec<Delivery>> {
+        let arrived = take_ready(&self.queue).await?;
         ensure!(
             arrived.iter().map(Delivery::message_id).eq(ids.iter().map(|id| id.as_str())),
             "{arrived:#?}"
         );
-        Ok(())
+        Ok(arrived)
     }
 }
 
@@ -77,10 +77,8 @@ async fn a_start_sends_what_the_consumer_is_bound_for_and_nothing_that_was_withd
     env.wait_message(&live).await?;
     let (stdout, _) = expect(&analytics.program, &analytics.start, 0).await?;
     assert!(stdout.contains("already been started"), "{stdout}");
-    let oldest = analytics.queue.wait_take(LIMIT).await?;
-    assert_eq!(oldest.message_id(), first);
-    assert_eq!(oldest.headers["postrider_routing_key"], Value::Text("order.changed".to_owned()));
-    analytics.expect_queue(&[&sent_early, &live]).await?;
+    let arrived = analytics.expect_queue(&[&first, &sent_early, &live]).await?;
+    assert_eq!(arrived[0].headers["postrider_routing_key"], Value::Text("order.changed".to_owned()));
     relay.expect_drain().await
 }
 
