@@ -110,7 +110,7 @@ pub enum Command {
     /// Create queues for a consumer
     #[command(subcommand)]
     Queue(Queue),
-    /// Delete old outbox rows whose events have been delivered
+    /// Delete old outbox rows whose events have been delivered, and prune the described consumers' inboxes
     Prune(Prune),
     /// Remove the data of events from the outbox and the quarantine, such as that of one person
     Erase(Erase),
@@ -248,7 +248,7 @@ impl SlotCreation {
     }
 }
 
-#[derive(Clone, Copy, Debug, Args)]
+#[derive(Clone, Copy, Debug, Default, Args)]
 pub struct Output {
     /// Print the result as JSON
     #[arg(long)]

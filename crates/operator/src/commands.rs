@@ -65,7 +65,7 @@ pub use slot::slot;
 pub use sql::sql;
 pub use status::status;
 pub use tail::tail;
-pub use verify::verify;
+pub use verify::{compare_for_pruning, verify};
 
 /// The exit code for a usage error, such as a missing `--yes`. Nothing has been changed.
 const EXIT_USAGE: u8 = 2;

@@ -1,4 +1,4 @@
-//! The work of all commands except `postrider run`. A running relay uses nothing in this crate.
+//! The work of all commands except `postrider run`. A running relay uses only the comparison of `verify`, before it prunes.
 //!
 //! | module | purpose |
 //! | --- | --- |

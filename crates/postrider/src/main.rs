@@ -105,7 +105,7 @@ async fn dispatch(command: Command, loaded: Loaded, recent: Recent) -> anyhow::R
         output::notice(&format!("--older-than is {}", config::age::in_words(age)));
     }
     match command {
-        Command::Run => Box::pin(run::run(loaded, recent)).await,
+        Command::Run => Box::pin(run::run(loaded, recent, commands::compare_for_pruning)).await,
         Command::Config { from_table: Some(table), output, .. } => {
             commands::from_table(&loaded.config, &table, output.json).await
         }

@@ -1,5 +1,7 @@
 //! Joins the configuration's `[[consumer]]` sections with what the database records about them.
 
+pub mod pruning;
+
 use postrider_postgres::consumers::{self, Description};
 use postrider_postgres::{Admin, Error, FatalProblem, Reason};
 

@@ -20,8 +20,8 @@ use crate::health::{Health, NotReady, SlotFigures, Source, Waiting};
 mod list;
 
 use list::{
-    CANARY_AGE_SECONDS, CANARY_SECONDS, DELIVERY_SECONDS, GAPS, HEADERS_DROPPED, HELD, IGNORED,
-    IN_FLIGHT_BYTES, IN_FLIGHT_EVENTS, INFO, LAG_SECONDS, LEFT_OUT_ROWS, OLDEST_PENDING_SECONDS,
+    CANARY_AGE_SECONDS, CANARY_SECONDS, CONSUMERS_HOLDING, DELIVERY_SECONDS, GAPS, HEADERS_DROPPED, HELD,
+    IGNORED, IN_FLIGHT_BYTES, IN_FLIGHT_EVENTS, INFO, LAG_SECONDS, LEFT_OUT_ROWS, OLDEST_PENDING_SECONDS,
     OLDEST_SPILLED_SECONDS, OLDEST_UNCONFIRMED_SECONDS, PENDING_EVENTS, PUBLISH_SECONDS, PUBLISHED,
     QUARANTINE_EVENTS, QUARANTINED, READY, RECOVERIES, RETRIED, SCHEDULED_EVENTS, SCHEDULED_LATE_SECONDS,
     SESSIONS, SLOT_LAG_BYTES, SLOT_RETAINED_BYTES, SLOT_SAFE_BYTES, SLOT_WAL_STATUS, SPANS,
@@ -181,6 +181,10 @@ impl Metrics {
         self.counter(&LEFT_OUT_ROWS, &[]).increment(rows);
     }
 
+    pub(crate) fn set_consumers_holding(&self, consumers: usize) {
+        self.set_gauge(&CONSUMERS_HOLDING, &[], float(consumers as u64));
+    }
+
     pub(crate) fn set_unmarked_rows(&self, rows: u64) {
         self.set_gauge(&UNMARKED_ROWS, &[], float(rows));
     }
@@ -279,6 +283,7 @@ impl Metrics {
 
     /// Starts the counters, and the gauges without labels, at zero.
     fn register_series(&self) {
+        self.set_consumers_holding(0);
         for metric in [&PUBLISHED, &UNROUTED, &HEADERS_DROPPED, &RECOVERIES, &LEFT_OUT_ROWS] {
             self.counter(metric, &[]).absolute(0);
         }

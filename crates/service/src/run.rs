@@ -18,6 +18,7 @@ use postrider_postgres::{Admin, Error, Server};
 use tracing::{error, info, warn};
 
 use crate::config::{Loaded, build};
+use crate::consumers::pruning::Compare;
 use crate::health::{HealthState, Source};
 use crate::http;
 use crate::http::page::Page;
@@ -29,7 +30,7 @@ use crate::run::systemd::Notifier;
 use crate::signals::Signals;
 
 /// Runs the relay until it receives a signal or meets a problem that needs an operator.
-pub async fn run(loaded: Loaded, recent: Recent) -> anyhow::Result<ExitCode> {
+pub async fn run(loaded: Loaded, recent: Recent, compare: Compare) -> anyhow::Result<ExitCode> {
     let page = Page::new(&loaded, recent);
     let config = loaded.config;
     let server = build::server(&config)?;
@@ -38,7 +39,8 @@ pub async fn run(loaded: Loaded, recent: Recent) -> anyhow::Result<ExitCode> {
     let metrics = Arc::new(Metrics::new(&config.postgres.slot));
     metrics.set_database(&server);
     let source = RecordedSource::new(&config, &health_state, &metrics)?;
-    let main_loop = MainLoop::new(&config, source, Arc::clone(&health_state), Arc::clone(&metrics))?;
+    let main_loop =
+        MainLoop::new(&config, source, Arc::clone(&health_state), Arc::clone(&metrics), Some(compare))?;
     // Bind before touching the slot: a port in use usually means that a second relay was started by mistake.
     let http_server = http::listen(&config, Arc::clone(&health_state), Arc::clone(&metrics), page).await?;
     let canary = canary::start(&config, &server, &health_state, &metrics)?;

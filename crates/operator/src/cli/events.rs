@@ -23,7 +23,7 @@ pub struct Find {
     pub(crate) filter: EventFilter,
 }
 
-#[derive(Debug, Args)]
+#[derive(Debug, Default, Args)]
 #[command(mut_arg("until", |until| until.help("Select events before this time (default: five minutes ago)")))]
 pub struct Verify {
     /// Compare only the consumer with this name in the inbox (default: every `[[consumer]]` of the configuration)
@@ -91,7 +91,7 @@ pub struct Erase {
 }
 
 /// An event must match every filter, and any one value of a repeated filter.
-#[derive(Debug, Args)]
+#[derive(Debug, Default, Args)]
 #[command(next_help_heading = "Filters (an event must match all of them)")]
 pub(crate) struct EventFilter {
     /// Select by event id (repeatable)

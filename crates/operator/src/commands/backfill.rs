@@ -210,7 +210,7 @@ async fn run_source(
 ) -> anyhow::Result<()> {
     let signals = Signals::listen().context("listen for signals")?;
     let metrics = Arc::new(Metrics::new(&config.postgres.slot));
-    let mut main_loop = MainLoop::new(config, source, health_state, metrics)?;
+    let mut main_loop = MainLoop::new(config, source, health_state, metrics, None)?;
     if let Some(end) = route_before {
         main_loop.require_route_before(end);
     }

@@ -3,6 +3,7 @@
 mod addresses;
 mod certificates;
 mod clock;
+mod consumers;
 mod definitions;
 mod features;
 mod finding;
@@ -56,6 +57,7 @@ pub async fn doctor(config: &Config, args: Doctor) -> anyhow::Result<ExitCode> {
             .fix("set message.reply_to to the name of a queue")
     });
     findings.extend(broker.into_iter().chain(addresses).chain(paused).chain(token).chain(reply_to));
+    findings.extend(Box::pin(consumers::check(config)).await);
     if args.output.json {
         print_json(&findings)?;
     } else if args.fix {

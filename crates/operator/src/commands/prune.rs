@@ -1,21 +1,21 @@
-//! `postrider prune`: deletes old outbox rows whose events have been delivered.
+//! `postrider prune`: deletes old outbox rows whose events have been delivered, and prunes the described consumers' inboxes.
 
 use std::process::ExitCode;
 
 use postrider_postgres::preflight::Intent;
-use postrider_postgres::{Pruned, prune};
+use postrider_postgres::{Admin, Pruned, prune};
 use postrider_service::config::{Config, build};
+use postrider_service::consumers::pruning::{self, Clearance};
 use postrider_service::output::progress::Progress;
 use postrider_service::output::table::{count, escape};
 use postrider_service::output::{notice, print, print_json};
 
-use super::{connect_to_relay, unconfirmed};
+use super::{compare_for_pruning, connect_to_relay, exit_code, unconfirmed};
 use crate::cli::Prune;
 
 /// Prunes each outbox table. Without `--yes` the rows are only counted.
 pub async fn prune(config: &Config, args: &Prune) -> anyhow::Result<ExitCode> {
     let target = build::target(config)?;
-    let retention = build::retention(config, args.older_than);
     let admin = connect_to_relay(config, Intent::UseTables).await?;
     super::check_event_times(&admin, &target).await?;
     let delivered = prune::delivered_xid(&admin, &target).await.inspect_err(|_| {
@@ -25,12 +25,13 @@ pub async fn prune(config: &Config, args: &Prune) -> anyhow::Result<ExitCode> {
     if args.yes {
         prune::record_time(&admin).await?;
     }
-    let (mut tables, counts_only) = (Vec::new(), !args.yes);
+    let clearance = pruning::clear(&admin, config, args.older_than, compare_for_pruning, args.yes).await?;
+    let (mut tables, counts_only, retention) = (Vec::new(), !args.yes, &clearance.retention);
     for table in target.tables() {
         let mut progress = Progress::begin("batches deleted", 1);
         let mut on_progress = |done, all| progress.set_done_and_total(done, all);
         let pruned =
-            prune::outbox_prune(&admin, &target, table, &retention, &limits, counts_only, &mut on_progress)
+            prune::outbox_prune(&admin, &target, table, retention, &limits, counts_only, &mut on_progress)
                 .await?;
         drop(progress);
         if !args.output.json && (args.yes || args.dry_run) {
@@ -44,6 +45,9 @@ pub async fn prune(config: &Config, args: &Prune) -> anyhow::Result<ExitCode> {
     if let Some(archive) = &config.prune.archive_table {
         notice(&format!("rows deleted from the outbox are kept in {archive}"));
     }
+    for reason in &clearance.held_by {
+        notice(&format!("old rows are kept because {reason}"));
+    }
     if counts_only && !args.dry_run {
         let lines: Vec<_> = tables.iter().map(|pruned| line(pruned, true)).collect();
         return Ok(unconfirmed(&format!(
@@ -52,10 +56,39 @@ pub async fn prune(config: &Config, args: &Prune) -> anyhow::Result<ExitCode> {
             lines.join("; ")
         )));
     }
+    let has_pruned_inboxes = prune_inboxes(&admin, config, &clearance, &tables, args).await?;
     if args.output.json {
-        return print_json(&tables);
+        for table in &mut tables {
+            table.held_by.extend_from_slice(&clearance.held_by);
+        }
+        print_json(&tables)?;
     }
-    Ok(ExitCode::SUCCESS)
+    Ok(exit_code(clearance.held_by.is_empty() && has_pruned_inboxes))
+}
+
+/// Returns false if an inbox could not be pruned.
+async fn prune_inboxes(
+    admin: &Admin,
+    config: &Config,
+    clearance: &Clearance,
+    tables: &[Pruned],
+    args: &Prune,
+) -> anyhow::Result<bool> {
+    let mut is_done = true;
+    for consumer in clearance.prunable_inboxes(config, tables) {
+        match clearance.prune_inbox(admin, consumer, !args.yes).await {
+            Ok(rows) => {
+                let verb = if args.yes { "deleted" } else { "would delete" };
+                let line = format!("inbox of {}: {verb} {}", escape(&consumer.name), count(rows, "row"));
+                if args.output.json { notice(&line) } else { print(&(line + "\n"))? }
+            }
+            Err(error) => {
+                notice(&format!("failed to {error:#}"));
+                is_done = false;
+            }
+        }
+    }
+    Ok(is_done)
 }
 
 /// Formats the result for one table.

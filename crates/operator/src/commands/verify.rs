@@ -7,6 +7,7 @@ mod doubts;
 mod examination;
 mod expected;
 mod inbox;
+mod lacking;
 mod missing;
 mod outcome;
 mod reason;
@@ -38,6 +39,8 @@ use super::{EXIT_USAGE, check_event_times, connect_to_relay, exit_code, find, se
 use crate::cli::{self, Verify};
 use crate::queries::events::EventFilter;
 use crate::queries::{self, Scan, Selection};
+
+pub use lacking::compare_for_pruning;
 
 /// The default of `--until`, as an age. A healthy system has handled an event long before.
 const SETTLED_AFTER_S: u64 = 300;
@@ -196,12 +199,7 @@ impl Run<'_> {
             sent_since: subject.since.as_deref(),
         };
         let scan = Scan::begin(admin, target, selection).await?;
-        if let Some(table) = scan.table_without_ids() {
-            let why = format!(
-                "the table {table} has no column for outbox.id, so the ids of its messages are not stored"
-            );
-            return Err(refusal(&why).into());
-        }
+        check_scan(&scan)?;
         let mut grace = Duration::ZERO;
         if let Some(until) = default_until {
             describe_default_until(&scan, until).await?;
@@ -290,6 +288,13 @@ fn check_settings(config: &Config) -> Result<(), ConfigError> {
         return Err(refusal("message.id contains {position}, which the outbox does not store"));
     }
     Ok(())
+}
+
+fn check_scan(scan: &Scan<'_>) -> Result<(), ConfigError> {
+    let Some(table) = scan.table_without_ids() else { return Ok(()) };
+    Err(refusal(&format!(
+        "the table {table} has no column for outbox.id, so the ids of its messages are not stored"
+    )))
 }
 
 /// Fails for an unknown relay, whose stored events would all count as missing. Also fails if message ids can collide.

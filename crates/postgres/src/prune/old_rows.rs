@@ -24,6 +24,8 @@ use crate::sql::target::TableName;
 pub struct Retention {
     /// The minimum age of a row to delete.
     pub older_than: Duration,
+    /// A time from which rows are kept whatever their age, in microseconds since the Unix epoch.
+    pub kept_from_us: Option<i64>,
     /// The column with the event's id. Ignored if it is empty or the table lacks it.
     pub id: String,
     /// The timestamp column. If it is empty or the table lacks it, the commit timestamp is used.
@@ -108,8 +110,10 @@ impl Facts {
     ) -> Result<Option<Facts>, Error> {
         let (column, seconds) =
             (EpochUnit::split(&retention.occurred_at).0, retention.older_than.as_secs().to_string());
-        let parameters = [&*table.schema, &table.table, column, &seconds];
-        let rows = admin.query("inspect the outbox", Operation::Relay, FACTS, &parameters).await?;
+        let kept_from = retention.kept_from_us.map(|us| us.to_string());
+        let parameters =
+            [Some(&*table.schema), Some(&table.table), Some(column), Some(&seconds), kept_from.as_deref()];
+        let rows = admin.query_nullable("inspect the outbox", Operation::Relay, FACTS, &parameters).await?;
         Ok(rows.first().map(|row| Facts {
             is_partitioned: row.get("is_partitioned"),
             column: quoted(column),
@@ -368,6 +372,7 @@ mod tests {
         let table = TableName::default_outbox();
         let retention = Retention {
             older_than: Duration::from_secs(60),
+            kept_from_us: None,
             id: "id".to_owned(),
             occurred_at: "at".to_owned(),
         };

@@ -37,7 +37,7 @@ pub struct Pruned {
     /// Rows of old events that stay, because they may have been written within the retention period.
     #[serde(skip_serializing_if = "is_zero")]
     pub recent: u64,
-    /// The problems that keep waiting rows until an operator acts, each with its fix.
+    /// The problems that keep old rows until an operator acts, each with its fix.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub held_by: Vec<String>,
 }

@@ -11,7 +11,10 @@ use crate::error::{Error, FatalProblem, Reason};
 use crate::sql::quote::interval_text;
 use crate::sql::target::{RelayTarget, TableName};
 
-const DROP_PARTITION: &str = "select dropped, events from postrider.drop_outbox_partition($1::interval, $2)";
+/// $3 is [`Retention::kept_from_us`], or empty.
+const DROP_PARTITION: &str = "
+select dropped, events from postrider.drop_outbox_partition(
+  greatest($1::interval, now() - (timestamptz 'epoch' + nullif($3, '')::bigint * interval '1 microsecond')), $2)";
 
 /// Returns the default partition's name and size if the outbox has daily partitions, but none for tomorrow.
 const UNPREPARED: &str = "
@@ -56,8 +59,9 @@ pub(super) async fn drop_partitions(
 ) -> Result<(Vec<String>, u64), Error> {
     let (mut names, mut rows) = (Vec::new(), 0);
     let age = interval_text(retention.older_than);
+    let kept_from = retention.kept_from_us.map(|us| us.to_string()).unwrap_or_default();
     loop {
-        let parameters = [age.as_str(), target.slot()];
+        let parameters = [age.as_str(), target.slot(), &kept_from];
         let found = if target.archive.is_some() {
             drop_empty_partition(admin, &parameters).await?
         } else {

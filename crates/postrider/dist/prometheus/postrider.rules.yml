@@ -308,6 +308,20 @@ groups:
           description: "The relay will neither send nor mark these rows, and consumers may lack their present content. Run postrider status, and see the relay's log for the cause."
           runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postriderrowsleftout
 
+      - alert: PostriderPruningHeldBack
+        expr: |
+          max by (cluster, namespace, job, database, slot) (
+            (postrider_consumers_holding_pruning > 0)
+              * on (cluster, namespace, job, instance, slot) group_left (database) relay:postrider_info:group
+          )
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "A consumer of {{ $labels.slot }} holds pruning back."
+          description: "A consumer lacks old events or cannot be checked, so the outbox grows. Run postrider verify."
+          runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postriderpruningheldback
+
       - alert: PostriderStandbyMissing
         expr: |
           max by (cluster, namespace, job, database, slot) (relay:postrider_ready:joined{reason="standby"}) == 0

@@ -69,6 +69,7 @@ fn uuids(config: &Config) -> Option<Uuids> {
 pub fn retention(config: &Config, older_than: Duration) -> Retention {
     Retention {
         older_than,
+        kept_from_us: None,
         id: config.outbox.names.id.clone(),
         occurred_at: config.outbox.names.occurred_at.clone(),
     }

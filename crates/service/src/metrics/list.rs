@@ -168,6 +168,11 @@ declare_metrics! {
         &[],
         "Outbox rows that the relay will not mark or delete, for example because they were changed after their events were read.",
     );
+    CONSUMERS_HOLDING = gauge(
+        "postrider_consumers_holding_pruning",
+        &[],
+        "Described consumers that held back the last attempt to prune, because they lack old events or could not be checked.",
+    );
     CANARY_SECONDS = histogram(
         "postrider_canary_seconds",
         &[0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 300.0],

@@ -26,6 +26,7 @@ use super::maintenance::Maintenance;
 use super::marking::route_guard::RouteGuard;
 use super::source::{EventSource, NoSession, SourceEvent};
 use crate::config::{Config, ConfigError, build};
+use crate::consumers::pruning::Compare;
 use crate::health::{HealthState, NotReady, SlotFigures, Source};
 use crate::metrics::{Metrics, Side};
 use crate::output::table::escape;
@@ -107,12 +108,13 @@ struct LastKnown {
 }
 
 impl<S: EventSource> MainLoop<S> {
-    /// Starts connecting to RabbitMQ. The source is not polled before [`Self::run`].
+    /// Starts connecting to RabbitMQ. The source is not polled before [`Self::run`]. Without `compare`, nothing is pruned.
     pub fn new(
         config: &Config,
         source: S,
         health_state: Arc<HealthState>,
         metrics: Arc<Metrics>,
+        compare: Option<Compare>,
     ) -> Result<Self, ConfigError> {
         let target = build::target(config)?;
         let publisher = build::publisher(config)?;
@@ -132,7 +134,7 @@ impl<S: EventSource> MainLoop<S> {
             broker: None,
             standby_probe,
             handover: Handover::new(config)?,
-            maintenance: Maintenance::new(config, target, Arc::clone(&health_state), &metrics),
+            maintenance: Maintenance::new(config, target, Arc::clone(&health_state), &metrics, compare),
             route_guard: None,
             health_state,
             metrics,

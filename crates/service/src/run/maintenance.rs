@@ -4,6 +4,7 @@
 //! Each task has its own connection and is cancelled when the session ends. Its failures do not affect delivery.
 
 mod clock;
+mod consumer_holds;
 mod drop_watch;
 mod filter_watch;
 mod monitor;
@@ -18,13 +19,14 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::{LocalBoxFuture, join5};
+use futures_util::future::{LocalBoxFuture, join, join5};
 use postrider_postgres::{RelayTarget, Server};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::marking::marker::MarkerTask;
 use crate::config::Config;
+use crate::consumers::pruning::Compare;
 use crate::health::HealthState;
 use crate::metrics::Metrics;
 use drop_watch::DropWatch;
@@ -54,6 +56,9 @@ struct Context {
     config: Config,
     target: RelayTarget,
     health_state: Arc<HealthState>,
+    metrics: Arc<Metrics>,
+    /// `None` in a command that runs the main loop, which then does not prune.
+    compare: Option<Compare>,
     next_prune: Cell<Instant>,
     /// The number of quarantined events according to the state machine; `None` until the session has loaded it.
     quarantine_total: watch::Sender<Option<u64>>,
@@ -65,12 +70,21 @@ impl Maintenance {
         target: RelayTarget,
         health_state: Arc<HealthState>,
         metrics: &Arc<Metrics>,
+        compare: Option<Compare>,
     ) -> Self {
         let (next_prune, quarantine_total) = (Cell::new(Instant::now()), watch::Sender::new(None));
         let marker = Rc::new(MarkerTask::new(config, &target, &health_state, metrics));
         let (config, filter_watch) = (config.clone(), FilterWatch::new(&target));
         let monitor = Monitor::new(&config);
-        let context = Context { config, target, health_state, next_prune, quarantine_total };
+        let context = Context {
+            config,
+            target,
+            health_state,
+            metrics: Arc::clone(metrics),
+            compare,
+            next_prune,
+            quarantine_total,
+        };
         Self {
             monitor,
             warned_of_offset: false,
@@ -85,7 +99,7 @@ impl Maintenance {
         let (context, marker) = (Rc::clone(&self.context), Rc::clone(&self.marker));
         let server = session_server.clone();
         let running = Box::pin(async move {
-            let prune = outbox_pruner::run(&context, &server);
+            let prune = join(outbox_pruner::run(&context, &server), consumer_holds::run(&context, &server));
             let mark = marker.run(&server);
             let count = quarantine_counts::run(&context, &server);
             Box::pin(join5(prune, mark, count, scheduling::run(&context, &server), clock::run(&server)))
@@ -98,6 +112,7 @@ impl Maintenance {
     pub(super) fn withdraw_counts(&self) {
         self.context.quarantine_total.send_replace(None);
         self.marker.report(None);
+        self.context.metrics.set_consumers_holding(0);
     }
 
     pub(super) fn set_quarantine_total(&self, events: u64) {

@@ -12,6 +12,7 @@ use super::doubts::Doubts;
 use super::examination::{Case, Examiner};
 use super::expected::{Candidate, Subscription};
 use super::inbox::{Inbox, Traces};
+use super::lacking::Holding;
 use super::outcome::{LeftOut, Outcome, Shown};
 use super::subject::Subject;
 use super::verdict::{Absent, Evidence, Record, Verdict, judge};
@@ -61,6 +62,10 @@ impl<'a> Comparison<'a> {
             doubts: Doubts::default(),
             outcome: Outcome::default(),
         })
+    }
+
+    pub(super) fn holding(&mut self) -> &mut Holding {
+        &mut self.outcome.holding
     }
 
     pub(super) fn finish(self) -> Outcome {
@@ -142,6 +147,7 @@ impl<'a> Comparison<'a> {
     }
 
     fn add_missing(&mut self, table: usize, Case { candidate, event, .. }: Case) {
+        self.outcome.holding.add(candidate.row.age, Verdict::Missing);
         let other_exchange = self.subscription.other_exchange(&event.routes);
         let is_apart = other_exchange.is_some() && self.subject.replay_queue().is_some();
         self.outcome.missing.add(table, &candidate, is_apart);

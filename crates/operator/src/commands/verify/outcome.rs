@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use serde::Serialize;
 
 use super::expected::Candidate;
+use super::lacking::Holding;
 use super::missing::Missing;
 use super::reason::{Counts, Reason};
 use super::verdict::Verdict;
@@ -25,6 +26,7 @@ pub(super) struct Outcome {
     /// The first of them, up to `--limit`.
     pub(super) unproven_events: Vec<Unproven>,
     pub(super) missing: Missing,
+    pub(super) holding: Holding,
     /// The latest missing events, up to `--limit`.
     pub(super) shown: Vec<Shown>,
     /// The exchanges of the missing events, other than the one to which the queue is presumably bound.
@@ -65,6 +67,7 @@ impl Outcome {
     /// Counts an event, unless it is missing. The repair needs more facts about such an event, so the caller adds it to
     /// [`Self::missing`].
     pub(super) fn count(&mut self, Candidate { row, expected }: &Candidate, verdict: Verdict, args: &Verify) {
+        self.holding.add(row.age, verdict);
         let (counts, reason) = match verdict {
             Verdict::Handled => return self.handled += 1,
             Verdict::Missing | Verdict::Unexpected => return,

@@ -36,7 +36,7 @@ impl<'a> Subject<'a> {
         }
     }
 
-    fn of_section(Described { consumer, since, is_started }: Described<'a>) -> Self {
+    pub(super) fn of_section(Described { consumer, since, is_started }: Described<'a>) -> Self {
         Self {
             name: &consumer.name,
             source: consumer.source.as_deref(),

@@ -1,11 +1,12 @@
 -- Reads what determines how the table $2 in the schema $1 is pruned. $3 is its timestamp column, and $4 is the retention
--- period in seconds.
+-- period in seconds. $5 is null, or the time from which all rows are kept, in microseconds since the Unix epoch.
 select c.relkind = 'p' as is_partitioned,
   (select format_type(coalesce(nullif(t.typbasetype, 0), t.oid), null) from pg_type t where t.oid = a.atttypid) as time_type,
   exists (select from pg_index i join pg_class x on x.oid = i.indexrelid join pg_am m on m.oid = x.relam
     where i.indrelid = c.oid and i.indkey[0] = a.attnum and i.indisvalid and i.indpred is null
       and m.amname in ('btree', 'brin')) as is_indexed,
-  (now() - $4::text::bigint * interval '1 second')::text as cutoff,
+  least(now() - $4::text::bigint * interval '1 second',
+    timestamptz 'epoch' + $5::text::bigint * interval '1 microsecond')::text as cutoff,
   exists (select from pg_proc where proname = 'ended_below' and pronamespace = to_regnamespace('postrider')) as keeps_history,
   current_setting('track_commit_timestamp') = 'on' as tracks_commits,
   c.relkind = 'p' and n.nspname = 'postrider' and c.relname = 'outbox' and exists (select from pg_proc f

@@ -9,6 +9,7 @@ use crate::support::{LIMIT, RelayProcess, TestEnv, expect};
 const METRICS: [&str; 38] = [
     "postrider_canary_age_seconds",
     "postrider_canary_seconds",
+    "postrider_consumers_holding_pruning",
     "postrider_delivery_seconds",
     "postrider_events_held_total",
     "postrider_events_ignored_total",

@@ -1,20 +1,22 @@
-//! Deletes old outbox rows on a schedule.
+//! Deletes old rows of the outbox and of the described consumers' inboxes on a schedule.
 
-use postrider_postgres::{Admin, Error, Pruned, Reason, RelayTarget, Retention, Server, preflight, prune};
+use std::time::Duration;
+
+use postrider_postgres::{Admin, Error, Pruned, Reason, Server, preflight, prune};
 use tokio::time::{Instant, sleep_until};
 use tracing::{debug, info, warn};
 
-use super::Context;
-use crate::config::build;
+use super::{Context, consumer_holds};
+use crate::consumers::pruning::{self, Compare};
 
 /// Prunes every `prune.every_s` if `prune.older_than` is set. The next session repeats a cancelled run at once.
-pub(super) async fn run(Context { config, target, next_prune, .. }: &Context, server: &Server) {
-    let Some(older_than) = config.prune.older_than else { return };
-    let retention = build::retention(config, older_than);
+pub(super) async fn run(context: &Context, server: &Server) {
+    let Context { config, next_prune, compare, .. } = context;
+    let Some((older_than, compare)) = config.prune.older_than.zip(*compare) else { return };
     loop {
         sleep_until(next_prune.get()).await;
-        match prune(server, target, &retention).await {
-            Ok(tables) => tables.iter().for_each(log_result),
+        match Box::pin(prune(context, server, older_than, compare)).await {
+            Ok(()) => {}
             // The error describes an interrupted backfill, but this relay is still sending the backfill.
             Err(Error::Stop(problem)) if problem.reason == Reason::ExistingRows => {
                 debug!("the outbox is not pruned during a backfill or a recovery");
@@ -25,20 +27,40 @@ pub(super) async fn run(Context { config, target, next_prune, .. }: &Context, se
     }
 }
 
-async fn prune(server: &Server, target: &RelayTarget, retention: &Retention) -> Result<Vec<Pruned>, Error> {
+async fn prune(
+    context: &Context,
+    server: &Server,
+    older_than: Duration,
+    compare: Compare,
+) -> Result<(), Error> {
+    let Context { config, target, .. } = context;
     let admin = Admin::connect(server).await?;
     for problem in preflight::check_event_times(&admin, target).await? {
         warn!(fix = problem.cure.first(), "{}: {}", problem.what, problem.why);
     }
     let limits = prune::Limits::read(&admin, target, prune::delivered_xid(&admin, target).await?).await?;
     prune::record_time(&admin).await?;
+    let clearance = pruning::clear(&admin, config, older_than, compare, true).await?;
+    consumer_holds::update(context, &admin).await?;
+    for reason in &clearance.held_by {
+        warn!("old outbox rows are kept because {reason}");
+    }
     let mut tables = Vec::new();
     for table in target.tables() {
-        tables.push(
-            prune::outbox_prune(&admin, target, table, retention, &limits, false, &mut |_, _| {}).await?,
-        );
+        let retention = &clearance.retention;
+        let pruned =
+            prune::outbox_prune(&admin, target, table, retention, &limits, false, &mut |_, _| {}).await?;
+        log_result(&pruned);
+        tables.push(pruned);
     }
-    Ok(tables)
+    for consumer in clearance.prunable_inboxes(config, &tables) {
+        match clearance.prune_inbox(&admin, consumer, false).await {
+            Ok(0) => {}
+            Ok(rows) => info!(consumer = consumer.name, rows, "deleted old rows of an inbox"),
+            Err(error) => warn!("failed to {error:#}"),
+        }
+    }
+    Ok(())
 }
 
 fn log_result(Pruned { table, rows, partitions, waiting, quarantined, recent, held_by }: &Pruned) {

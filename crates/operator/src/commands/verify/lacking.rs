@@ -1,0 +1,88 @@
+//! Compares a described consumer with the rows that are about to be pruned. It prints nothing, because a relay runs it too.
+
+use std::pin::Pin;
+use std::time::Duration;
+
+use postrider_postgres::{Admin, Marking};
+use postrider_service::config::{Config, build};
+use postrider_service::consumers::pruning::{Lacking, Period};
+use postrider_service::consumers::{Described, connect_inbox};
+
+use super::comparison::Comparison;
+use super::doubts::refusal;
+use super::inbox::Inbox;
+use super::reason::Reason;
+use super::subject::Subject;
+use super::verdict::Verdict;
+use super::{check_relay, check_scan, check_settings};
+use crate::cli::Verify;
+use crate::queries::events::EventFilter;
+use crate::queries::{Age, Scan, Selection};
+
+/// Counts the events that hold pruning back.
+#[derive(Default)]
+pub(super) struct Holding {
+    /// Later events do not count, because their rows stay anyway.
+    cutoff_us: i64,
+    found: Lacking,
+}
+
+impl Holding {
+    pub(super) fn add(&mut self, age: Age, verdict: Verdict) {
+        // Nothing has sent a row that is older than the relay, and `init --existing skip` has allowed its deletion.
+        if verdict.is_accounted_for() || verdict == Verdict::Unknown(Reason::OlderThanRelay) {
+            return;
+        }
+        // Pruning goes by one of these times. A row that has neither keeps all others.
+        let time_us = age.event_us.into_iter().chain(age.committed_us).min().unwrap_or(0);
+        if time_us < self.cutoff_us {
+            self.found.events += 1;
+            self.found.earliest_us = self.found.earliest_us.into_iter().chain([time_us]).min();
+        }
+    }
+}
+
+/// Implements [`postrider_service::consumers::pruning::Compare`].
+pub fn compare_for_pruning<'a>(
+    admin: &'a Admin,
+    config: &'a Config,
+    section: &'a Described<'a>,
+    period: &'a Period,
+) -> Pin<Box<dyn Future<Output = anyhow::Result<Lacking>> + 'a>> {
+    Box::pin(compare(admin, config, section, period))
+}
+
+async fn compare(
+    admin: &Admin,
+    config: &Config,
+    section: &Described<'_>,
+    period: &Period,
+) -> anyhow::Result<Lacking> {
+    if config.outbox.marking() == Some(Marking::Delete) {
+        // The rows of the events that were sent are already gone.
+        return Ok(Lacking::default());
+    }
+    check_settings(config)?;
+    let (target, subject) = (build::target(config)?, Subject::of_section(section.clone()));
+    check_relay(admin, &target).await?;
+    let Some(inbox_admin) = connect_inbox(section.consumer, admin).await? else {
+        return Ok(Lacking::default());
+    };
+    let inbox = Inbox::open(&inbox_admin, &subject).await?;
+    let filter = EventFilter { until: Some(period.until.clone()), ..EventFilter::default() };
+    let selection = Selection { filter: &filter, default_until: None, sent_since: subject.since.as_deref() };
+    let scan = Box::pin(Scan::begin(admin, &target, selection)).await?;
+    check_scan(&scan)?;
+    let args = Verify::default();
+    let mut comparison =
+        Comparison::begin(admin, config, &args, &subject, &scan, &inbox, Duration::ZERO).await?;
+    comparison.holding().cutoff_us = period.cutoff_us;
+    for page in scan.pages() {
+        Box::pin(comparison.add(page)).await?;
+    }
+    let outcome = comparison.finish();
+    if !outcome.doubts.is_empty() {
+        return Err(refusal(&outcome.doubts.join(". Also, ")).into());
+    }
+    Ok(outcome.holding.found)
+}

@@ -1,0 +1,157 @@
+//! Keeps the rows of the events that a described consumer lacks, and prunes the consumers' inboxes.
+//!
+//! Before anything is deleted, each inbox is compared with the old rows. Pruning then stops short of the earliest event that
+//! a consumer lacks. A limit in time also works for daily partitions, and it keeps the inboxes as old as the outbox.
+
+use std::time::Duration;
+
+use anyhow::Context as _;
+use futures_util::future::LocalBoxFuture;
+use postrider_postgres::connect::sqlstate::Operation;
+use postrider_postgres::{Admin, Error, Prunable, Pruned, Retention, consumers, prune};
+use postrider_relay::ShellCommand;
+
+use super::{Described, connect_inbox, described, description};
+use crate::config::{Config, Consumer, build};
+use crate::output::table::count;
+
+/// An inbox is kept this much longer than the outbox, so that it still has every event that the next run compares.
+const INBOX_MARGIN: Duration = Duration::from_secs(2 * 86_400);
+
+/// Reads the times before which rows are old and before which they are compared. $1 is the retention period in seconds.
+/// A daily partition is dropped whatever the due times of its rows, so there the timers that have fired since are compared too.
+const PERIOD: &str = "
+select (extract(epoch from cutoff) * 1000000)::bigint as cutoff_us,
+  (case when to_regproc('postrider.drop_outbox_partition') is null then cutoff else now() end)::text as until
+from (select now() - $1::bigint * interval '1 second') period (cutoff)";
+
+const WINDOW: &str =
+    "select ceil(extract(epoch from postrider.inbox_duplicate_window($1)))::bigint as seconds";
+
+/// The old events of which a consumer's inbox has no proof.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Lacking {
+    /// Their number.
+    pub events: u64,
+    /// The time of the earliest, in microseconds since the Unix epoch.
+    pub earliest_us: Option<i64>,
+}
+
+/// The rows to compare.
+pub struct Period {
+    /// Rows whose event time and due time are before this time are read.
+    pub until: String,
+    /// Of those, the rows whose event time is before this time may be deleted. It is in microseconds since the Unix epoch.
+    pub cutoff_us: i64,
+}
+
+/// The comparison of `postrider verify`, which the binary passes in because it is not part of this crate.
+pub type Compare = for<'a> fn(
+    &'a Admin,
+    &'a Config,
+    &'a Described<'a>,
+    &'a Period,
+) -> LocalBoxFuture<'a, anyhow::Result<Lacking>>;
+
+/// What the consumers allow to be deleted.
+pub struct Clearance {
+    /// The rows that may be deleted.
+    pub retention: Retention,
+    /// For each consumer that holds pruning back, the cause and the next step.
+    pub held_by: Vec<String>,
+}
+
+/// Compares each described consumer that has an inbox. With `records`, the database is told which of them hold pruning back.
+///
+/// Call it after [`prune::Limits::read`], so that no row is deleted that was committed after the comparison began.
+pub async fn clear(
+    admin: &Admin,
+    config: &Config,
+    older_than: Duration,
+    compare: Compare,
+    records: bool,
+) -> Result<Clearance, Error> {
+    let mut clearance = Clearance { retention: build::retention(config, older_than), held_by: Vec::new() };
+    let mut sections = described(admin, config).await?;
+    sections.retain(|section| section.consumer.has_inbox());
+    if sections.is_empty() {
+        return Ok(clearance);
+    }
+    let rows =
+        admin.query("read the time", Operation::Relay, PERIOD, &[&older_than.as_secs().to_string()]).await?;
+    let period = Period { until: rows[0].get("until"), cutoff_us: rows[0].get("cutoff_us") };
+    let mut kept_from_us = period.cutoff_us;
+    for section in &sections {
+        let name = &section.consumer.name;
+        let verify = ShellCommand::new("postrider verify").option("--consumer", name);
+        let (hold, detail) = match compare(admin, config, section, &period).await {
+            Ok(Lacking { earliest_us: None, .. }) => (None, String::new()),
+            Ok(Lacking { events, earliest_us: Some(earliest_us) }) => {
+                kept_from_us = kept_from_us.min(earliest_us);
+                (Some(format!("lacks {}", count(events, "old event"))), format!("run {verify}"))
+            }
+            Err(error) => {
+                kept_from_us = 0;
+                let cause = match error.downcast_ref() {
+                    Some(Error::Stop(problem)) => problem.to_string(),
+                    _ => format!("failed to {error:#}"),
+                };
+                (Some("could not be checked".to_owned()), cause)
+            }
+        };
+        clearance.held_by.extend(hold.as_ref().map(|hold| format!("the consumer {name:?} {hold}: {detail}")));
+        if records {
+            consumers::record_hold(
+                admin,
+                &config.postgres.slot,
+                &description(section.consumer),
+                hold.as_deref(),
+            )
+            .await?;
+        }
+    }
+    clearance.retention.kept_from_us = Some(kept_from_us);
+    Ok(clearance)
+}
+
+impl Clearance {
+    /// The consumers whose inboxes may be pruned once the outbox has been pruned with the results `tables`.
+    ///
+    /// While an old row stays, the inboxes must keep their records of it. It would otherwise count as lacking.
+    pub fn prunable_inboxes<'a>(
+        &self,
+        config: &'a Config,
+        tables: &[Pruned],
+    ) -> impl Iterator<Item = &'a Consumer> + use<'a> {
+        let is_complete = self.held_by.is_empty() && tables.iter().all(|table| table.waiting == 0);
+        config.consumers.iter().filter(move |consumer| is_complete && consumer.has_inbox())
+    }
+
+    /// Deletes the completed rows that are older than both the consumer's duplicate window and the outbox's rows, or only
+    /// counts them if `dry_run` is set.
+    pub async fn prune_inbox(
+        &self,
+        outbox: &Admin,
+        consumer: &Consumer,
+        dry_run: bool,
+    ) -> anyhow::Result<u64> {
+        let prune = async {
+            let Some(inbox) = connect_inbox(consumer, outbox).await? else { return Ok(0) };
+            let rows = inbox
+                .query("read the duplicate window", Operation::CallInbox, WINDOW, &[&consumer.name])
+                .await?;
+            let window = Duration::from_secs(rows[0].get::<_, i64>("seconds").unsigned_abs());
+            let rows = Prunable {
+                older_than: window.max(self.retention.older_than + INBOX_MARGIN),
+                consumer: Some(consumer.name.clone()),
+                failed: false,
+            };
+            if dry_run {
+                prune::inbox_prunable(&inbox, &rows).await
+            } else {
+                prune::prune_inbox(&inbox, &rows, &mut |_| {}).await
+            }
+        };
+        Box::pin(prune).await.with_context(|| format!("prune the inbox of the consumer {:?}", consumer.name))
+    }
+}
