@@ -551,6 +551,22 @@ tests:
               runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postriderrowsleftout
       - {alertname: PostriderRowsLeftOut, eval_time: 46m, exp_alerts: []}
 
+  - name: a consumer holds pruning back for a while
+    interval: 1m
+    input_series:
+      - {series: 'postrider_consumers_holding_pruning{slot="held"}', values: "1x10 0x10"}
+      - {series: 'postrider_consumers_holding_pruning{slot="free"}', values: "0x20"}
+    alert_rule_test:
+      - alertname: PostriderPruningHeldBack
+        eval_time: 8m
+        exp_alerts:
+          - exp_labels: {severity: warning, slot: held}
+            exp_annotations:
+              summary: "A consumer of slot held holds pruning back"
+              description: "A consumer lacks old events or cannot be checked, so the outbox grows. Run postrider verify."
+              runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postriderpruningheldback
+      - {alertname: PostriderPruningHeldBack, eval_time: 15m, exp_alerts: []}
+
   - name: a healthy deployment hides no other with the same job and slot name
     interval: 1m
     input_series:

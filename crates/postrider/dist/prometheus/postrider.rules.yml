@@ -318,7 +318,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "A consumer of {{ $labels.slot }} holds pruning back."
+          summary: "A consumer of slot {{ $labels.slot }}{{ with $labels.database }} in {{ . }}{{ end }} holds pruning back"
           description: "A consumer lacks old events or cannot be checked, so the outbox grows. Run postrider verify."
           runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postriderpruningheldback
 

@@ -9,6 +9,8 @@ const TEST_SOURCES: &[&str] = &[
     include_str!("../real/cli/shared_server.rs"),
     include_str!("../real/compatibility/owners.rs"),
     include_str!("../real/connections/pooler.rs"),
+    include_str!("../real/consumers/apply.rs"),
+    include_str!("../real/consumers/pruning.rs"),
     include_str!("../real/failover/promotion.rs"),
     include_str!("../real/failover/standby_settings.rs"),
     include_str!("../real/failover/synchronous.rs"),

@@ -10,6 +10,7 @@ mod aging;
 mod cli;
 mod compatibility;
 mod connections;
+mod consumers;
 mod doctor;
 mod failover;
 mod find;

@@ -336,3 +336,49 @@ fn invalid_route_keys_are_rejected() {
     check("events = [1]", "events: expected strings");
     check("rabbitmq.routing_key = \"{nobody}\"", "(in the route of");
 }
+
+#[test]
+fn a_consumer_is_described_with_defaults_and_printed_without_its_password() {
+    let loaded = load_file(
+        "[[consumer]]\nname = 'billing'\nbind = 'order.*'\ninbox = 'postgres://ops:hunter2@db/billing'",
+    )
+    .expect("load");
+    let (config, consumer) = (&loaded.config, &loaded.config.consumers[0]);
+    assert_eq!(consumer.queues(), ["billing"]);
+    assert!(
+        consumer.receives(config, "postrider", "order.placed")
+            && !consumer.receives(config, "postrider", "bank.changed")
+    );
+    let printed = format!("{} {config:?}", super::effective(&loaded));
+    assert!(
+        printed.contains("inbox = \"postgres://ops:***@db/billing\"") && !printed.contains("hunter2"),
+        "{printed}"
+    );
+}
+
+#[test]
+fn a_faulty_consumer_section_is_refused_with_its_cause() {
+    for (text, cause) in [
+        ("[consumer]\nname = 'a'", "write [[consumer]]"),
+        ("[[consumer]]\nname = 'a'", "missing field `bind`"),
+        ("[[consumer]]\nname = 'a'\nbind = []", "bind is empty"),
+        ("[[consumer]]\nname = 'a'\nbind = '#'\nqeue = 'b'", "unknown field `qeue`"),
+        ("[[consumer]]\nname = 'a'\nbind = '#'\ninbox = 1", "true or false"),
+        ("[[consumer]]\nname = 'a'\nbind = '#'\nhash_header = 'h'", "needs partitions"),
+        (
+            "[[consumer]]\nname = 'a'\nbind = '#'\n[[consumer]]\nname = 'a'\nbind = 'b'",
+            "another section has the name",
+        ),
+        (
+            "[[consumer]]\nname = 'a'\nbind = '#'\n[[consumer]]\nname = 'b'\nqueue = 'a'\nbind = '#'",
+            "already reads the queue",
+        ),
+    ] {
+        let error = load_file(text).expect_err(text);
+        assert!(error.contains(cause), "{text}: {error}");
+    }
+}
+
+fn load_file(text: &str) -> Result<Loaded, String> {
+    load(Some(&file_with(text)), &[], &[])
+}

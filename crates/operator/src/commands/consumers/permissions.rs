@@ -33,6 +33,17 @@ pub(super) async fn apply(config: &Config, dry_run: bool) -> anyhow::Result<Sett
         return Ok(settings);
     };
     print("permissions in RabbitMQ\n")?;
+    if api.get::<Value>(&["vhosts", relay.vhost()]).await?.is_none() {
+        if dry_run {
+            bail!(
+                "check the queues: the virtual host {:?} does not exist yet; without --dry-run, it is created",
+                relay.vhost()
+            );
+        }
+        // Its creator gets all permissions on it.
+        api.put(&["vhosts", relay.vhost()], &json!({})).await?;
+        print(&format!("  virtual host {:?}: created\n", relay.vhost()))?;
+    }
     for (user, needs) in &needs {
         let result = permit(&api, &relay, user, needs, dry_run).await;
         result.with_context(|| format!("set the permissions of the RabbitMQ user {user:?}"))?;

@@ -6,7 +6,7 @@ use serde_json::Value;
 use crate::support::{LIMIT, RelayProcess, TestEnv, expect};
 
 /// Every metric that the relay exports, sorted.
-const METRICS: [&str; 38] = [
+const METRICS: [&str; 39] = [
     "postrider_canary_age_seconds",
     "postrider_canary_seconds",
     "postrider_consumers_holding_pruning",

@@ -2,21 +2,14 @@
 
 use anyhow::{Context as _, Result};
 use serde_json::{Value, json};
-use tempfile::TempPath;
 use testenv::consumer::{Delivery, Queue, QueueKind, drain};
 use testenv::relay::Program;
 use testenv::{Scope, Source, eventually};
 
 use super::super::{emit, operator};
 use super::{inbox, repair};
+use crate::consumers::configured;
 use crate::support::{BINARY, LIMIT, TestEnv, command, expect};
-
-/// Gives `program` a configuration file, which exists until the path is dropped.
-fn configured(program: &Program, sections: &str) -> Result<(Program, TempPath)> {
-    let file = tempfile::NamedTempFile::new()?.into_temp_path();
-    std::fs::write(&file, sections)?;
-    Ok((program.clone().set("config", file.to_str().context("name the file")?), file))
-}
 
 /// Waits for the exit code, and for each consumer's name and its counts `handled` and `missing`. Returns the reports.
 async fn wait_all(program: &Program, code: i32, expected: &Value) -> Result<Value> {

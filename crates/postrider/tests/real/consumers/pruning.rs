@@ -1,0 +1,137 @@
+//! Pruning keeps what a described consumer lacks.
+
+use anyhow::{Result, ensure};
+use tempfile::TempPath;
+use testenv::consumer::Queue;
+use testenv::relay::Program;
+use testenv::{Scope, Source, eventually};
+
+use super::configured;
+use crate::support::{BINARY, LIMIT, RelayProcess, TestEnv, command, expect};
+
+const PRUNE: &str = "prune --older-than 7d --yes";
+const ROWS: &str =
+    "select coalesce(string_agg(aggregate_id, ' ' order by occurred_at), '') from postrider.outbox";
+
+/// Describes the consumer `billing`, whose inbox is in the outbox's database unless `more` says otherwise.
+fn described(env: &TestEnv, program: &Program, more: &str) -> Result<(Program, TempPath)> {
+    let queue = env.scope.named("billing");
+    configured(
+        program,
+        &format!("[[consumer]]\nname = 'billing'\nqueue = '{queue}'\nbind = ['order.*']\n{more}"),
+    )
+}
+
+/// Sends four old events. The consumer does not subscribe to the first, and loses the third, whose id is returned.
+async fn lose_an_event(env: &TestEnv) -> Result<String> {
+    env.backdate_writes().await?;
+    let mut relay = env.start_relay().await?;
+    let mut ids = Vec::new();
+    for (number, aggregate_type) in (1..).zip(["bank", "order", "order", "order"]) {
+        let time = format!("now() - interval '{} days'", 20 - 2 * number);
+        let emit = format!(
+            "postrider.emit('{aggregate_type}', '{number}', 'placed', '{{}}', occurred_at => {time})"
+        );
+        ids.push(env.text(&format!("select {emit}::text")).await?);
+    }
+    env.wait_messages(&ids).await?;
+    env.wait_acknowledged().await?;
+    relay.expect_drain().await?;
+    handle(env, &ids[1]).await?;
+    handle(env, &ids[3]).await?;
+    Ok(ids.swap_remove(2))
+}
+
+async fn handle(env: &TestEnv, id: &str) -> Result<()> {
+    env.execute(&format!("select postrider.inbox_claim('billing', '{id}')")).await
+}
+
+/// Prunes until the outbox has these rows. Another test's transaction can keep a relay from passing a row for a while.
+async fn prune_until(env: &TestEnv, job: &Program, rows: &str, code: i32) -> Result<String> {
+    eventually(format!("the outbox to have the rows {rows:?}"), LIMIT, async || {
+        let (stdout, stderr) = expect(job, PRUNE, code).await?;
+        if env.text(ROWS).await? == rows {
+            return Ok(Some(stdout + &stderr));
+        }
+        let mut relay = env.start_relay().await?;
+        env.wait_acknowledged().await?;
+        relay.expect_drain().await.map(|()| None)
+    })
+    .await
+}
+
+async fn delete_queues(env: &TestEnv) -> Result<()> {
+    for suffix in ["", ".parked"] {
+        Queue::existing(&env.scope.amqp_url(), &(env.scope.named("billing") + suffix)).delete().await?;
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn prune_stops_at_an_event_that_a_consumer_lacks() -> Result<()> {
+    tokio::try_join!(Box::pin(prune_as_operator(Source::Wal)), Box::pin(prune_as_operator(Source::Polling)))
+        .map(drop)
+}
+
+async fn prune_as_operator(source: Source) -> Result<()> {
+    let scope = Scope::shared("prune lacking").await?;
+    let env = TestEnv::connect(testenv::TestEnv::with_source(scope, BINARY, source).await?).await?;
+    let (role, password) = (env.scope.named("ops"), testenv::postgres::fast_password("relay-secret"));
+    env.execute(&format!("create role {role} login password '{password}'")).await?;
+    let (admin, _file) = described(&env, &env.admin, "")?;
+    expect(&admin, &format!("consumers apply --operator {role}"), 0).await?;
+    let job = admin.clone().set("postgres.url", env.scope.postgres_url(&role, "relay-secret"));
+    let lost = lose_an_event(&env).await?;
+
+    let (unreachable, _file) = described(&env, &job, &format!("inbox = '{}_absent'", env.scope.admin_url()))?;
+    ensure!(expect(&unreachable, PRUNE, 1).await?.1.contains("could not be checked"));
+    assert_eq!(env.text(ROWS).await?, "1 2 3 4");
+    let printed = prune_until(&env, &job, "3 4", 1).await?;
+    ensure!(printed.contains("\"billing\" lacks 1 old event") && !printed.contains("inbox of"), "{printed}");
+    ensure!(command(&admin, "doctor").await?.stdout.contains("PR-161"));
+
+    handle(&env, &lost).await?;
+    // The consumer has been active for 25 days, which is longer than its duplicate window.
+    env.execute(
+        "select postrider.inbox_claim('billing', 'earlier ' || hours) from generate_series(1, 600) hours;
+         update postrider.inbox set completed_at = now() - substr(message_id, 9)::integer * interval '61 minutes'
+         where message_id like 'earlier %'",
+    )
+    .await?;
+    prune_until(&env, &job, "", 0).await?;
+    let kept: u32 = env.text("select count(*)::text from postrider.inbox").await?.parse()?;
+    ensure!((22 * 24..600).contains(&kept), "the inbox has {kept} rows");
+    ensure!(!command(&admin, "doctor").await?.stdout.contains("PR-161"));
+    delete_queues(&env).await
+}
+
+#[tokio::test]
+async fn a_relay_keeps_the_partition_of_an_event_that_a_consumer_lacks() -> Result<()> {
+    let tables = format!(
+        "{}; select postrider.create_outbox_partitions(0, now() - days * interval '1 day') from generate_series(12, 18, 2) days",
+        include_str!("../../../../../sql/outbox_partitioned.sql")
+    );
+    let env = TestEnv::with_tables("relay prunes lacking", &tables, &[]).await?;
+    let pruning = |program: &Program| program.clone().set("prune.older_than", "7d").set("prune.every_s", "1");
+    let (admin, _file) = described(&env, &pruning(&env.admin), "")?;
+    expect(&admin, "consumers apply", 0).await?;
+    let lost = lose_an_event(&env).await?;
+
+    let (program, _file) = described(&env, &pruning(&env.program), "")?;
+    let wait_rows = async |rows: &str| {
+        eventually(format!("the outbox to have the rows {rows:?}"), LIMIT, async || {
+            Ok((env.text(ROWS).await? == rows).then_some(()))
+        })
+        .await
+    };
+    let mut relay = RelayProcess::start(&program)?;
+    relay.wait_ready(LIMIT).await?;
+    relay.wait_metric("postrider_consumers_holding_pruning", &[], 1.0).await?;
+    wait_rows("3 4").await?;
+    relay.wait_log("lacks 1 old event", LIMIT).await?;
+    handle(&env, &lost).await?;
+    wait_rows("").await?;
+    relay.wait_metric("postrider_consumers_holding_pruning", &[], 0.0).await?;
+    relay.expect_drain().await?;
+    delete_queues(&env).await
+}
