@@ -59,6 +59,7 @@ struct Run {
     events: u32,
     bytes: u32,
     results: Vec<(&'static str, Usage)>,
+    failures: Vec<String>,
 }
 
 async fn run_case(env: &BenchEnv, events: u32, bytes: u32) -> Result<Vec<(&'static str, Usage)>> {
@@ -68,7 +69,7 @@ async fn run_case(env: &BenchEnv, events: u32, bytes: u32) -> Result<Vec<(&'stat
     let mut relay = program.run()?;
     relay.wait_ready(LIMIT).await?;
     let program = program.set("http.listen", relay.http_address().await?);
-    let mut run = Run { program, sql, events, bytes, results: Vec::new() };
+    let mut run = Run { program, sql, events, bytes, results: Vec::new(), failures: Vec::new() };
     run.stored_events().await?;
 
     let url = env.broker_url();
@@ -76,7 +77,7 @@ async fn run_case(env: &BenchEnv, events: u32, bytes: u32) -> Result<Vec<(&'stat
     let work = Queue::declare(&url, NAME, QueueKind::Classic, &[]).await?;
     run.command("quarantine retry --remap", "--all --wait 1800", 0).await?;
     run.parked_messages().await?;
-    run.replay_and_tail().await?;
+    run.tail_and_replay(&parked).await?;
     relay.terminate(LIMIT).await?;
     for queue in [parked, work] {
         queue.delete().await?;
@@ -85,6 +86,7 @@ async fn run_case(env: &BenchEnv, events: u32, bytes: u32) -> Result<Vec<(&'stat
     run.recover_and_delete().await?;
     drop(run.sql);
     env.remove(NAME).await?;
+    ensure!(run.failures.is_empty(), "run the commands: {}", run.failures.join("\n"));
     Ok(run.results)
 }
 
@@ -93,14 +95,16 @@ impl Run {
     async fn command(&mut self, command: &'static str, options: &str, code: i32) -> Result<()> {
         let arguments: Vec<_> = command.split(' ').chain(options.split_whitespace()).collect();
         let measured = self.program.measure(&arguments, pending()).await?;
-        self.record(command, &measured, code)
+        self.record(command, &measured, code);
+        Ok(())
     }
 
-    fn record(&mut self, command: &'static str, measured: &Measured, code: i32) -> Result<()> {
+    fn record(&mut self, command: &'static str, measured: &Measured, code: i32) {
         println!("{command:<28}{}, {} bytes printed", cell(measured.usage), measured.printed);
-        ensure!(measured.code == Some(code), "run {command}: {measured:?}");
+        if measured.code != Some(code) {
+            self.failures.push(format!("{command} has exited with {:?}: {}", measured.code, measured.stderr));
+        }
         self.results.push((command, measured.usage));
-        Ok(())
     }
 
     async fn execute(&self, statements: &str) -> Result<()> {
@@ -150,17 +154,29 @@ impl Run {
         self.command("parked discard", "--queue commands --all --unmarked --yes", 0).await
     }
 
-    /// `tail` prints those of the replayed events that it can keep up with.
-    async fn replay_and_tail(&mut self) -> Result<()> {
-        let program = self.program.clone();
-        let replay = async {
+    /// Writes the events again, without a due time.
+    async fn write(&self, aggregate: &str) -> Result<()> {
+        self.execute(&format!(
+            "delete from postrider.outbox;
+             insert into postrider.outbox (aggregate_type, aggregate_id, event_type, payload)
+             select 'order', {aggregate}, event_type, payload::json from own"
+        ))
+        .await
+    }
+
+    /// `tail` prints those of the events that it can keep up with.
+    async fn tail_and_replay(&mut self, queue: &Queue) -> Result<()> {
+        let deliver = async {
             sleep(Duration::from_secs(1)).await;
-            self.command("replay", "--type placed --wait 1800", 0).await?;
+            self.write("aggregate_id").await?;
+            let is_delivered = async || Ok((queue.depth().await? >= self.events).then_some(()));
+            eventually("the events to be delivered", LIMIT, is_delivered).await?;
             sleep(Duration::from_secs(1)).await;
             Ok(())
         };
-        let measured = program.measure(&["tail", "--payload", "--json"], replay).await?;
-        self.record("tail --payload", &measured, 0)
+        let measured = self.program.measure(&["tail", "--payload", "--json"], deliver).await?;
+        self.record("tail --payload", &measured, 0);
+        self.command("replay", "--type placed --wait 1800", 0).await
     }
 
     async fn inbox(&mut self) -> Result<()> {
@@ -178,11 +194,7 @@ impl Run {
 
     async fn recover_and_delete(&mut self) -> Result<()> {
         self.command("prune", "--older-than 1s --yes", 0).await?;
-        self.execute(
-            "insert into postrider.outbox (aggregate_type, aggregate_id, event_type, payload)
-             select 'order', 'lost', event_type, payload::json from own",
-        )
-        .await?;
+        self.write("'lost'").await?;
         self.command("slot drop", "--yes", 0).await?;
         self.command("recover", "", 0).await?;
         self.command("erase", "--aggregate order/lost --yes", 0).await

@@ -10,15 +10,18 @@ use testenv::{LIMIT, Scope, eventually};
 use crate::support::{BINARY, TestEnv};
 
 const EVENTS: usize = 80;
+/// The AMQP client has large buffers of its own, so more messages are needed to show a difference.
+const MESSAGES: usize = 160;
 const BYTES: usize = 1 << 20;
 
-/// Compares a command's memory with that of one that reads no events, and returns the size of its output.
-async fn expect_bounded(program: &Program, baseline: u64, command: &str) -> Result<usize> {
+/// Compares a command's memory with that of one that reads no events, and with the size of `events` of them. Returns the size of
+/// its output.
+async fn expect_bounded(program: &Program, baseline: u64, events: usize, command: &str) -> Result<usize> {
     let measured = program.measure(&command.split(' ').collect::<Vec<_>>(), pending()).await?;
     ensure!(measured.code == Some(0), "{command}: {measured:?}");
     let used = measured.usage.peak_rss_bytes.saturating_sub(baseline);
     println!("{command}: {} MiB", used >> 20);
-    ensure!(used < (EVENTS * BYTES * 3 / 4) as u64, "{command} has used {} MiB", used >> 20);
+    ensure!(used < (events * BYTES * 3 / 4) as u64, "{command} has used {} MiB", used >> 20);
     Ok(measured.printed.try_into()?)
 }
 
@@ -41,12 +44,12 @@ mod extended {
         })
         .await?;
         for command in ["doctor", "preview --limit 100"] {
-            expect_bounded(&env.admin, baseline, command).await?;
+            expect_bounded(&env.admin, baseline, EVENTS, command).await?;
         }
         let find = "find --type placed --payload --json";
-        ensure!(expect_bounded(&env.admin, baseline, find).await? > EVENTS * BYTES);
+        ensure!(expect_bounded(&env.admin, baseline, EVENTS, find).await? > EVENTS * BYTES);
         let remapping = env.admin.clone().set("rabbitmq.routing_key", "new");
-        expect_bounded(&remapping, baseline, "scheduled remap --all").await?;
+        expect_bounded(&remapping, baseline, EVENTS, "scheduled remap --all").await?;
         let rebuilt = "select count(*)::text from postrider.quarantine where routing_key = 'new'";
         assert_eq!(env.text(rebuilt).await?, EVENTS.to_string());
         relay.expect_drain().await
@@ -68,16 +71,16 @@ mod extended {
             message.properties.message_id = Some(number.to_string());
             message
         };
-        publish(&url, "", &name, (0..EVENTS).map(message).collect()).await?;
+        publish(&url, "", &name, (0..MESSAGES).map(message).collect()).await?;
         for command in [
             format!("list --limit 1 --queue {name}"),
             format!("discard --id 40 --limit 60 --unmarked --yes --queue {name}"),
             format!("retry --all --queue {name} --to-queue {}", work.name()),
             format!("list --queue {}", work.name()),
         ] {
-            expect_bounded(&program, baseline, &format!("parked {command}")).await?;
+            expect_bounded(&program, baseline, MESSAGES, &format!("parked {command}")).await?;
         }
-        for number in (0..EVENTS).filter(|number| *number != 40) {
+        for number in (0..MESSAGES).filter(|number| *number != 40) {
             let message = work.wait_take(LIMIT).await?;
             assert_eq!((message.message_id(), message.body.len()), (&*number.to_string(), BYTES));
         }
