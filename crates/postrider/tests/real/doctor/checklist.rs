@@ -26,7 +26,7 @@ async fn check_as_operator(source: Source) -> Result<()> {
     env.execute(&format!("create role {role} login password '{password}' in role postrider_operator"))
         .await?;
     let operator = env.admin.clone().set("postgres.url", env.scope.postgres_url(&role, "secret"));
-    let operator = operator.set("recover.auto", "true").set("canary.every_s", "60");
+    let operator = operator.set("recover.auto", "true").set("prune.older_than", "7d");
 
     let (report, _) = expect(&operator, "doctor", 0).await?;
     ensure!(report.contains("PR-142") && report.contains("the relay's login was not checked"), "{report}");
