@@ -7,7 +7,7 @@ use super::budget::Budget;
 use super::outcome::{DropCause, Outcome};
 use super::progress::RelayProgress;
 use super::row::key::{Lookup, TableKey};
-use super::table::{Table, place};
+use super::table::{RowVersion, Table};
 use super::write::write_marks;
 use crate::error::Error;
 use crate::sql::quote::{literal, quoted};
@@ -34,7 +34,7 @@ struct Found {
     /// One for each receipt.
     verdicts: Vec<Verdict>,
     /// The rows that can be marked, each with the index of its receipt.
-    ready: Vec<(usize, Row)>,
+    ready: Vec<(usize, RowVersion)>,
 }
 
 /// Returns an outcome for each of the `receipts`. They have the columns of `key` and have hashed the same columns, and
@@ -68,9 +68,9 @@ pub(super) async fn apply(
         outcomes[*at] = again.verdicts[*at].max(Verdict::NothingToDo).outcome();
     }
     for (at, row) in again.ready {
-        outcomes[at] = match written.errors.get(&place(&row)) {
+        outcomes[at] = match written.errors.get(&row.place) {
             Some(error) => Outcome::Failed(error.clone()),
-            None if written.postponed.contains(&place(&row)) => Outcome::Postponed,
+            None if written.postponed.contains(&row.place) => Outcome::Postponed,
             None => Outcome::Failed(format!(
                 "a row of {} is locked by another transaction, or a trigger undoes its mark",
                 table.outbox.name
@@ -123,14 +123,15 @@ async fn search_statement(
 async fn search(table: &Table<'_>, statement: &str, receipts: &[RowKey]) -> Result<Found, Error> {
     let mut found = Found { verdicts: vec![Verdict::Missing; receipts.len()], ready: Vec::new() };
     let keys = serde_json::to_string(receipts).map_err(|error| Error::outage(table.what, error))?;
-    for row in table.query(statement, &[&keys]).await? {
+    let visit = |row: Row| {
         let at = usize::try_from(row.get::<_, i64>("number") - 1).expect("the numbers begin with 1");
         let verdict = Verdict::of(table, &receipts[at], &row);
         found.verdicts[at] = found.verdicts[at].max(verdict);
         if verdict == Verdict::Ready {
-            found.ready.push((at, row));
+            found.ready.push((at, RowVersion::of(&row)));
         }
-    }
+    };
+    table.for_each(statement, &[&keys], visit).await?;
     Ok(found)
 }
 

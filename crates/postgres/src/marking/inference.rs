@@ -3,13 +3,11 @@
 //! This infers delivery from transaction ids. An update gives a row a new id, so the recorded ranges and the event time must
 //! exclude every row that may have been left out.
 
-use tokio_postgres::Row;
-
 use super::budget::Budget;
 use super::progress::RelayProgress;
 use super::receipts::BATCH;
 use super::skipped::undecided_rows;
-use super::table::Table;
+use super::table::{RowVersion, Table};
 use super::write::{Written, write_marks};
 use crate::error::Error;
 use crate::sql::quote::literal;
@@ -123,18 +121,18 @@ fn needs_another_scan(found: usize, result: &Inferred, budget: &Budget) -> bool 
 }
 
 /// Returns the first [`ROWS_MAX`] rows of `search`.
-async fn scan(table: &Table<'_>, search: &str) -> Result<Vec<Row>, Error> {
+async fn scan(table: &Table<'_>, search: &str) -> Result<Vec<RowVersion>, Error> {
     let mut rows = Vec::new();
     let keep = |row| {
         if rows.len() < ROWS_MAX {
-            rows.push(row);
+            rows.push(RowVersion::of(&row));
         }
     };
     table.for_each_selected(search, keep).await?;
     Ok(rows)
 }
 
-async fn mark(table: &Table<'_>, rows: &[Row], budget: &mut Budget) -> Result<Inferred, Error> {
+async fn mark(table: &Table<'_>, rows: &[RowVersion], budget: &mut Budget) -> Result<Inferred, Error> {
     let mut inferred = Inferred::default();
     for batch in rows.chunks(BATCH) {
         inferred = inferred.and(Inferred::of(write_marks(table, batch.iter().collect(), budget).await?));

@@ -24,6 +24,19 @@ pub(super) fn place(row: &Row) -> Place {
     (row.get("tableoid"), row.get("ctid"))
 }
 
+/// What is kept of a row until it is marked. The inputs of the filter can include the whole payload.
+pub(super) struct RowVersion {
+    pub(super) place: Place,
+    pub(super) xmin: String,
+}
+
+impl RowVersion {
+    /// The row must have been selected with [`Table::select_list`].
+    pub(super) fn of(row: &Row) -> Self {
+        Self { place: place(row), xmin: row.get("xmin") }
+    }
+}
+
 /// An outbox table whose rows are marked, with the connection and the settings for that.
 pub(super) struct Table<'a> {
     pub(super) admin: &'a Admin,
@@ -92,7 +105,10 @@ impl<'a> Table<'a> {
     /// The columns of the row `o` that [`Self::is_selected`] and [`mark_statement`] need.
     pub(super) fn select_list(&self) -> String {
         format!(
-            "o.tableoid, o.ctid::text, o.xmin::text, {} as inputs",
+            "o.tableoid, o.ctid::text, o.xmin::text,
+             array(select case when length(cell) > {} then decode('{:02x}', 'hex') else cell end from unnest({}) cell) as inputs",
+            self.target.row_bytes_max,
+            RowFilter::OMITTED,
             self.filter_inputs.bytes(self.admin.0.encoding)
         )
     }
@@ -106,12 +122,22 @@ impl<'a> Table<'a> {
 
     /// Runs a statement on the table. If a privilege is missing, the error has the grants.
     pub(super) async fn query(&self, statement: &str, parameters: &[&str]) -> Result<Vec<Row>, Error> {
+        let mut rows = Vec::new();
+        self.for_each(statement, parameters, |row| rows.push(row)).await?;
+        Ok(rows)
+    }
+
+    /// Like [`Self::query`], but passes each row to `visit` as it arrives.
+    pub(super) async fn for_each(
+        &self,
+        statement: &str,
+        parameters: &[&str],
+        visit: impl FnMut(Row),
+    ) -> Result<(), Error> {
         source::create_helper_functions(self.admin, self.what, statement).await?;
         let parameters = text_parameters(parameters);
-        let rows = self
-            .admin
-            .query_within(self.what, Operation::Relay, STATEMENT_LIMIT, statement, &parameters)
-            .await;
+        let rows = self.admin.0.client.for_each_row(statement, &parameters, visit);
+        let rows = self.admin.with_timeout(self.what, Operation::Relay, STATEMENT_LIMIT, rows).await;
         let (table, role) = (&self.outbox.name, quoted(&self.admin.0.server.user));
         // Locking a row needs UPDATE.
         let privileges =

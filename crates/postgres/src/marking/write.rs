@@ -6,11 +6,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
-use tokio_postgres::Row;
-
 use super::budget::Budget;
 use super::row::mark::count_marks;
-use super::table::{Place, Table, mark_statement, place};
+use super::table::{Place, RowVersion, Table, mark_statement, place};
 use crate::error::Error;
 use crate::sql::quote::{literal, text_array};
 
@@ -33,7 +31,7 @@ pub(super) struct Written {
 /// Marks these rows, unless they are locked or have changed since they were selected. The budget goes to the first ones.
 pub(super) async fn write_marks(
     table: &Table<'_>,
-    rows: Vec<&Row>,
+    rows: Vec<&RowVersion>,
     budget: &mut Budget,
 ) -> Result<Written, Error> {
     let statement = mark_statement(&table.outbox, &table.mark);
@@ -44,7 +42,7 @@ pub(super) async fn write_marks(
             continue;
         }
         table.require_trusted_code().await?;
-        let [ctids, xmins] = ["ctid", "xmin"].map(|name| column(&rows, name).join(" "));
+        let [ctids, xmins] = ctids_and_xmins(&rows).map(|texts| texts.join(" "));
         let error = match table.query(&statement, &[&partition.to_string(), &ctids, &xmins]).await {
             Ok(changed) => {
                 written.rows += count_marks(&changed);
@@ -73,9 +71,9 @@ pub(super) async fn write_marks(
 }
 
 impl Written {
-    fn postpone(&mut self, rows: &[&Row]) {
+    fn postpone(&mut self, rows: &[&RowVersion]) {
         self.is_complete = false;
-        self.postponed.extend(rows.iter().copied().map(place));
+        self.postponed.extend(rows.iter().map(|row| row.place.clone()));
     }
 }
 
@@ -87,9 +85,9 @@ async fn write_singly(
     table: &Table<'_>,
     statement: &str,
     partition: u32,
-    rows: &[&Row],
+    rows: &[&RowVersion],
 ) -> Result<Vec<Place>, Error> {
-    let [ctids, xmins] = ["ctid", "xmin"].map(|name| text_array(column(rows, name)));
+    let [ctids, xmins] = ctids_and_xmins(rows).map(text_array);
     let block = format!(
         "declare
            one record;
@@ -116,10 +114,10 @@ async fn write_singly(
 }
 
 /// Groups the distinct rows. The partitions are in the order of their first rows.
-fn by_partition(rows: Vec<&Row>) -> Vec<(u32, Vec<&Row>)> {
-    let (mut groups, mut seen) = (Vec::<(u32, Vec<&Row>)>::new(), BTreeSet::new());
-    for row in rows.into_iter().filter(|row| seen.insert(place(row))) {
-        let partition: u32 = row.get("tableoid");
+fn by_partition(rows: Vec<&RowVersion>) -> Vec<(u32, Vec<&RowVersion>)> {
+    let (mut groups, mut seen) = (Vec::<(u32, Vec<&RowVersion>)>::new(), BTreeSet::new());
+    for row in rows.into_iter().filter(|row| seen.insert(row.place.clone())) {
+        let (partition, _) = row.place;
         match groups.iter_mut().find(|(other, _)| *other == partition) {
             Some((_, rows)) => rows.push(row),
             None => groups.push((partition, vec![row])),
@@ -128,6 +126,6 @@ fn by_partition(rows: Vec<&Row>) -> Vec<(u32, Vec<&Row>)> {
     groups
 }
 
-fn column<'a>(rows: &[&'a Row], name: &str) -> Vec<&'a str> {
-    rows.iter().map(|row| row.get(name)).collect()
+fn ctids_and_xmins<'a>(rows: &[&'a RowVersion]) -> [Vec<&'a str>; 2] {
+    [rows.iter().map(|row| &*row.place.1).collect(), rows.iter().map(|row| &*row.xmin).collect()]
 }

@@ -9,6 +9,9 @@ use crate::pgoutput::Value;
 pub struct RowFilter(Mapping);
 
 impl RowFilter {
+    /// Stands for a value that is too large to be read. No text contains this byte.
+    pub const OMITTED: u8 = 0;
+
     /// Returns `None` if the settings accept every row.
     pub fn new(settings: Settings) -> Option<RowFilter> {
         (!settings.only.is_empty()).then(|| RowFilter(Mapping::new(settings)))
@@ -23,7 +26,12 @@ impl RowFilter {
 
     /// Whether a row is an event. `columns` are names with type OIDs, and `values` their text output.
     pub fn matches(&self, columns: &[(&str, u32)], values: &[Option<&[u8]>]) -> bool {
-        let values: Vec<_> = values.iter().map(|value| value.map_or(Value::Null, Value::Text)).collect();
+        let values = values.iter().map(|value| match *value {
+            None => Value::Null,
+            Some([Self::OMITTED]) => Value::Omitted(&[]),
+            Some(text) => Value::Text(text),
+        });
+        let values: Vec<_> = values.collect();
         // Filters do not depend on the table's name.
         let layout = self.0.layout(RelationName::new("", ""), columns.iter().copied());
         self.0.matches_filters(&layout, &values)

@@ -17,7 +17,9 @@ async fn with_source(test: &str, source: Source) -> Result<TestEnv> {
 
 /// An SQL expression for a JSON object of about this size, with characters that record syntax has to escape.
 fn json(bytes: u64) -> String {
-    format!(r#"('{{"a": "é\\ \"", "b": "' || repeat(repeat('x', 1000), {bytes} / 1000) || '"}}')::json"#)
+    format!(
+        r#"('{{"kind": "sent", "a": "é\\ \"", "b": "' || repeat(repeat('x', 1000), {bytes} / 1000) || '"}}')::json"#
+    )
 }
 
 /// Commits an event of the aggregate `order/large`, in which `column` has `value`. Returns its id.
@@ -152,6 +154,39 @@ mod extended {
         let mut relay = RelayProcess::start(&env.program)?;
         wait_stored(&env, &relay, &format!("md5(body) = '{hash}'")).await?;
         expect_growth(&relay, 0, 3 * OVERSIZED)?;
+        relay.expect_drain().await
+    }
+
+    #[tokio::test]
+    async fn marking_does_not_collect_the_payloads_that_a_filter_reads() -> Result<()> {
+        let table = "create table events (id int primary key, aggregate_type text default 'order', aggregate_id text default '1',
+            event_type text default 'placed', payload json); grant select, update, delete on events to public";
+        let settings = [
+            ("outbox.table", "events"),
+            ("outbox.delete_published", "true"),
+            ("outbox.only", "payload->>kind=sent"),
+            ("limits.in_flight_bytes", "1000000"),
+        ];
+        let env = TestEnv::with_tables("large marks", table, &settings).await?;
+        let mut relay = env.start_relay().await?;
+        let before = relay.usage()?.peak_rss_bytes;
+        env.execute(&format!(
+            "insert into events (id, payload) select n, {} from generate_series(1, 80) n;
+             insert into events (id, aggregate_id, payload) values (0, 'large', {})",
+            json(1_000_000),
+            json(OVERSIZED)
+        ))
+        .await?;
+        wait_stored(&env, &relay, &format!("length(body) > {OVERSIZED}")).await?;
+        let wait_rows = async |count: &str| {
+            let rows =
+                async || Ok((env.text("select count(*)::text from events").await? == count).then_some(()));
+            eventually("the rows to be deleted", LIMIT, rows).await.with_context(|| relay.log_text())
+        };
+        wait_rows("1").await?;
+        expect(&env.admin, "quarantine discard --all --yes", 0).await?;
+        wait_rows("0").await?;
+        expect_growth(&relay, before, if Source::selected() == Source::Wal { 40 << 20 } else { 96 << 20 })?;
         relay.expect_drain().await
     }
 
