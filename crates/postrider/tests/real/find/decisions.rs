@@ -239,7 +239,7 @@ async fn a_replay_sends_a_discarded_event_only_once_it_has_been_named() -> Resul
     let (printed, _) = expect(&operator, "replay --since 2h", 0).await?;
     assert!(printed.contains("are discarded: 1"), "{printed}");
 
-    let queue = format!("--queue {}", env.queue.name());
+    let queue = format!("--queue {} --bind #", env.queue.name());
     for (selection, events) in [
         (format!("--since 2h {queue}"), 0),
         (format!("--id {id} {queue}"), 1),
