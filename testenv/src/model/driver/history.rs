@@ -1,11 +1,11 @@
 //! Starts a described consumer with the history that a sequence has left, and compares its queue with `find`, which the last step
-//! has compared with the model.
+//! has compared with the model. The consumer handles nothing, so `prune` must then keep each row of its history.
 
 use anyhow::{Result, ensure};
 use serde_json::Value;
 
 use super::Driver;
-use super::database::OPERATOR;
+use super::database::{ADMIN, OPERATOR};
 use crate::consumer::{Delivery, Queue, take_ready};
 use crate::model::reference::Model;
 use crate::model::step::{RelayName, Route};
@@ -21,7 +21,7 @@ impl Driver<'_> {
         let folder = WorkDir::create("history", Account::current())?;
         folder.write(
             "history.toml",
-            &format!("[[consumer]]\nname = '{name}'\nbind = ['{route}']\ninbox = false"),
+            &format!("[[consumer]]\nname = '{name}'\nbind = ['{route}']\nhistory = true"),
         )?;
         let operator = self.program(RelayName::First, OPERATOR);
         let found = operator.expect(&["find", "--all", "--json", "--limit", "10000"]).await?;
@@ -40,7 +40,7 @@ impl Driver<'_> {
         // A binding also lets the relay deliver what it has stored. Those messages do not count.
         let history: Vec<_> =
             arrived.iter().filter(|one| one.routing_key == name).map(Delivery::message_id).collect();
-        for event in found {
+        for event in &found {
             let copies = history.iter().filter(|id| event["id"] == **id).count();
             let is_bound = event["event_type"] == route && event["in_outbox"] == true;
             let allowed = match event["state"].as_str() {
@@ -51,6 +51,18 @@ impl Driver<'_> {
                 _ => 0..=1,
             };
             ensure!(allowed.contains(&copies), "the history has {copies} copies of {event:#}");
+        }
+
+        let admin = self.program(RelayName::First, ADMIN);
+        admin.expect(&["init", "--inbox"]).await?;
+        let admin = admin.argument("--config").argument(folder.folder().join("history.toml"));
+        let pruned = admin.output(&["prune", "--older-than", "0s", "--yes"]).await?;
+        let left = operator.expect(&["find", "--all", "--json", "--limit", "10000"]).await?;
+        let left: Vec<Value> = serde_json::from_str(&left)?;
+        for event in found.iter().filter(|event| event["state"] == "delivered") {
+            let is_lacking = history.iter().any(|id| event["id"] == *id);
+            let is_kept = left.iter().any(|other| other["id"] == event["id"] && other["in_outbox"] == true);
+            ensure!(!is_lacking || is_kept && pruned.code == Some(1), "keep the row of {event:#}: {pruned}");
         }
         Ok(())
     }

@@ -24,13 +24,16 @@ use crate::queries::{Age, Scan, Selection};
 pub(super) struct Holding {
     /// Later events do not count, because their rows stay anyway.
     cutoff_us: i64,
+    /// The consumer has begun with the history, which includes the rows that are older than the relay.
+    has_history: bool,
     found: Lacking,
 }
 
 impl Holding {
     pub(super) fn add(&mut self, age: Age, verdict: Verdict) {
-        // Nothing has sent a row that is older than the relay, and `init --existing skip` has allowed its deletion.
-        if verdict.is_accounted_for() || verdict == Verdict::Unknown(Reason::OlderThanRelay) {
+        // Nothing else sends such a row, and `init --existing skip` has allowed its deletion.
+        let is_skipped = verdict == Verdict::Unknown(Reason::OlderThanRelay) && !self.has_history;
+        if verdict.is_accounted_for() || is_skipped {
             return;
         }
         // Pruning goes by one of these times. A row that has neither keeps all others.
@@ -76,7 +79,11 @@ async fn compare(
     let args = Verify::default();
     let mut comparison =
         Comparison::begin(admin, config, &args, &subject, &scan, &inbox, Duration::ZERO).await?;
-    comparison.holding().cutoff_us = period.cutoff_us;
+    *comparison.holding() = Holding {
+        cutoff_us: period.cutoff_us,
+        has_history: section.consumer.history,
+        found: Lacking::default(),
+    };
     for page in scan.pages() {
         Box::pin(comparison.add(page)).await?;
     }

@@ -1,10 +1,10 @@
 //! `consumers apply`, `consumers forget`, and what `doctor` says about a description.
 
 use anyhow::{Result, ensure};
-use testenv::consumer::Queue;
+use testenv::consumer::{Delivery, Queue, take_ready};
 
 use super::configured;
-use crate::support::{LIMIT, TestEnv, expect};
+use crate::support::{TestEnv, expect};
 
 async fn emit(env: &TestEnv, aggregate_type: &str) -> Result<String> {
     env.text(&format!("select postrider.emit('{aggregate_type}', '1', 'changed', '{{}}')::text")).await
@@ -35,8 +35,7 @@ async fn a_description_is_applied_changed_and_forgotten() -> Result<()> {
     env.wait_messages([&bank, &order]).await?;
     env.wait_acknowledged().await?;
     let queue = Queue::existing(&env.scope.amqp_url(), &name);
-    assert_eq!(queue.wait_take(LIMIT).await?.message_id(), order);
-    ensure!(queue.take().await?.is_none());
+    assert_eq!(take_ready(&queue).await?.iter().map(Delivery::message_id).collect::<Vec<_>>(), [&order]);
 
     queue.delete().await?;
     ensure!(expect(&narrow, "doctor", 1).await?.0.contains("has no queue"));

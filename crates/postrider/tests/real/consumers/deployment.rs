@@ -4,10 +4,10 @@ mod extended {
     use std::path::Path;
 
     use anyhow::{Context as _, Result, ensure};
-    use testenv::consumer::Queue;
+    use testenv::consumer::{Consumer, Queue};
     use testenv::postgres::Stop;
     use testenv::relay::Program;
-    use testenv::{Postgres, PostgresOptions, RabbitMq, RabbitMqOptions, Sql};
+    use testenv::{Postgres, PostgresOptions, RabbitMq, RabbitMqOptions, Sql, eventually};
     use tokio::process::Command;
 
     use crate::support::{BINARY, LIMIT, RelayProcess, assert_no_secrets, expect};
@@ -100,7 +100,7 @@ mod extended {
             ensure!(lines.len() <= 15, "the set-up takes {} commands", lines.len());
             let (mut exports, mut relays) = ("", Vec::new());
             for line in lines {
-                match &*Vec::from_iter(line.split(' ')) {
+                match &*line.split(' ').collect::<Vec<_>>() {
                     ["export", ..] => exports = line,
                     ["apt", "install", _] => {}
                     ["systemctl", "restart", "postgresql"] => self.server.restart(Stop::Fast).await?,
@@ -123,7 +123,9 @@ mod extended {
         /// Receives one message and records it in the inbox, with the logins of the consumer's own program.
         async fn consume(&self, service: &str, consumer: &str) -> Result<String> {
             let queue = Queue::existing(&self.broker.url(service, PASSWORD, "shop"), consumer);
-            let id = queue.wait_take(LIMIT).await?.message_id().to_owned();
+            let subscription = Consumer::start(&queue).await?;
+            eventually("a message", LIMIT, async || Ok((subscription.count() > 0).then_some(()))).await?;
+            let id = subscription.stop().await?[0].message_id().to_owned();
             self.connect(service)
                 .await?
                 .execute("select postrider.inbox_claim($1, $2)", &[&consumer, &id])
