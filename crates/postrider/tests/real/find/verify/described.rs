@@ -2,7 +2,7 @@
 
 use anyhow::{Context as _, Result};
 use serde_json::{Value, json};
-use testenv::consumer::{Delivery, Queue, QueueKind, drain};
+use testenv::consumer::{Consumer, Delivery, Queue, QueueKind};
 use testenv::relay::Program;
 use testenv::{Scope, Source, eventually};
 
@@ -67,7 +67,9 @@ async fn compare_all(source: Source) -> Result<()> {
     let reports = wait_all(&operator, 1, &json!([["billing", 0, 1], ["refunds", 0, 0]])).await?;
     assert!(!reports.to_string().contains("relay-secret"), "{reports}");
     repair(&operator, &reports[0]).await?;
-    let received = drain(&queue).await?;
+    let consumer = Consumer::start(&queue).await?;
+    consumer.wait_distinct(1, LIMIT).await?;
+    let received = consumer.stop().await?;
     assert_eq!(received.iter().map(Delivery::message_id).collect::<Vec<_>>(), [&lost]);
     billing_inbox.execute("select postrider.inbox_claim('billing', $1)", &[&lost]).await?;
     env.expect_empty_queue().await?;
