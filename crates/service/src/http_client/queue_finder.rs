@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, bail};
 use postrider_rabbitmq::Endpoint;
-pub use postrider_relay::matches_topic;
+use postrider_relay::matches_topic;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
