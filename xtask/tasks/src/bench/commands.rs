@@ -23,13 +23,13 @@ const CASES: [(&str, u32, u32); 2] = [("small", 1000, 300), ("large", 2, 1_600_0
 
 /// Prints a table of the selected cases. Fails if a command has needed more than [`MEMORY_MAX`].
 pub(super) async fn measure(env: &BenchEnv, selects: impl Fn(&str) -> bool) -> Result<()> {
-    let (mut titles, mut columns) = (Vec::new(), Vec::new());
+    let (mut titles, mut columns, mut failures) = (Vec::new(), Vec::new(), Vec::new());
     for (_, events, bytes) in CASES.into_iter().filter(|case| selects(case.0)) {
         for (events, bytes) in [(events, bytes), (events * 10, bytes * 10)] {
             let title = format!("{} × {} bytes", thousands(events), thousands(bytes));
             println!("\n{title}");
             columns.push(
-                timeout(LIMIT, Box::pin(run_case(env, events, bytes)))
+                timeout(LIMIT, Box::pin(run_case(env, events, bytes, &mut failures)))
                     .await
                     .context("run the commands in time")??,
             );
@@ -43,9 +43,7 @@ pub(super) async fn measure(env: &BenchEnv, selects: impl Fn(&str) -> bool) -> R
         let cells: Vec<_> = columns.iter().map(|column| cell(column[at].1)).collect();
         println!("| `{command}` | {} |", cells.join(" | "));
     }
-    let excessive: Vec<_> =
-        columns.iter().flatten().filter(|(_, usage)| usage.peak_rss_bytes > MEMORY_MAX).collect();
-    ensure!(excessive.is_empty(), "stay within {} MiB: {excessive:?}", MEMORY_MAX >> 20);
+    ensure!(failures.is_empty(), "run the commands: {}", failures.join("\n"));
     Ok(())
 }
 
@@ -62,9 +60,16 @@ struct Run {
     failures: Vec<String>,
 }
 
-async fn run_case(env: &BenchEnv, events: u32, bytes: u32) -> Result<Vec<(&'static str, Usage)>> {
+async fn run_case(
+    env: &BenchEnv,
+    events: u32,
+    bytes: u32,
+    failures: &mut Vec<String>,
+) -> Result<Vec<(&'static str, Usage)>> {
     let sql = env.database(NAME).await?;
-    let program = env.relay(NAME, NAME).await?.set("quarantine.auto_retry", "false");
+    // The relay quarantines unroutable events at once, and leaves them there.
+    let program = env.relay(NAME, NAME).await?.set("retry.attempts", "1");
+    let program = program.set("quarantine.burst_events", "1000000").set("quarantine.auto_retry", "false");
     program.expect(&["init", "--inbox"]).await?;
     let mut relay = program.run()?;
     relay.wait_ready(LIMIT).await?;
@@ -79,14 +84,14 @@ async fn run_case(env: &BenchEnv, events: u32, bytes: u32) -> Result<Vec<(&'stat
     run.parked_messages().await?;
     run.tail_and_replay(&parked).await?;
     relay.terminate(LIMIT).await?;
+    run.inbox().await?;
+    run.recover_and_delete().await?;
     for queue in [parked, work] {
         queue.delete().await?;
     }
-    run.inbox().await?;
-    run.recover_and_delete().await?;
     drop(run.sql);
     env.remove(NAME).await?;
-    ensure!(run.failures.is_empty(), "run the commands: {}", run.failures.join("\n"));
+    failures.extend(run.failures);
     Ok(run.results)
 }
 
@@ -103,6 +108,9 @@ impl Run {
         println!("{command:<28}{}, {} bytes printed", cell(measured.usage), measured.printed);
         if measured.code != Some(code) {
             self.failures.push(format!("{command} has exited with {:?}: {}", measured.code, measured.stderr));
+        }
+        if measured.usage.peak_rss_bytes > MEMORY_MAX {
+            self.failures.push(format!("{command} has needed more than {} MiB", MEMORY_MAX >> 20));
         }
         self.results.push((command, measured.usage));
     }
@@ -185,7 +193,7 @@ impl Run {
                aggregate => 'order/' || aggregate_id) from postrider.outbox",
         )
         .await?;
-        self.command("verify", "--consumer bench --bind order.* --until now", 1).await?;
+        self.command("verify", "--consumer bench --bind order.* --until now", 0).await?;
         self.command("inbox list", &format!("--limit {}", self.events), 0).await?;
         self.command("inbox show --payload", "--consumer bench --all --json", 0).await?;
         self.command("inbox retry", "--consumer bench --all", 0).await?;
@@ -196,7 +204,8 @@ impl Run {
         self.command("prune", "--older-than 1s --yes", 0).await?;
         self.write("'lost'").await?;
         self.command("slot drop", "--yes", 0).await?;
-        self.command("recover", "", 0).await?;
+        // It sends the rows, but keeps the gap open because others have been deleted.
+        self.command("recover", "", 1).await?;
         self.command("erase", "--aggregate order/lost --yes", 0).await
     }
 }
