@@ -27,6 +27,7 @@ const TEST_SOURCES: &[&str] = &[
     include_str!("../real/services/rollbacks.rs"),
     include_str!("../real/messages/local_times.rs"),
     include_str!("../real/doctor/broker.rs"),
+    include_str!("../real/doctor/checklist.rs"),
     include_str!("../real/doctor/database.rs"),
     include_str!("../real/doctor/features.rs"),
     include_str!("../real/doctor/message_ids.rs"),

@@ -246,10 +246,7 @@ impl Evidence {
             );
         }
         let replay = event.id.as_deref().filter(|id| event.in_outbox && !id.is_empty()).map(|id| {
-            let replay = match &queue.hash_exchange {
-                Some(exchange) => suggest::replay(id).option("--exchange", exchange),
-                None => suggest::replay(id).option("--queue", &consumer.queue),
-            };
+            let replay = suggest::replay(id).option("--queue", &consumer.queue);
             format!("unless the consumer's log shows that it is still trying this message, run: {replay}")
         });
         (
