@@ -1,6 +1,9 @@
 //! Encodes client frames (AMQP 0-9-1, section 2.3.5) directly into the write buffer. Published messages have their own
 //! encoder, because amq-protocol would need a copy of each property, header and body.
 
+use std::collections::VecDeque;
+use std::ops::Range;
+
 use amq_protocol::frame::{AMQPFrame, ProtocolVersion, gen_frame};
 use amq_protocol::protocol::constants::{FRAME_BODY, FRAME_END, FRAME_HEADER, FRAME_METHOD, REPLY_SUCCESS};
 use amq_protocol::protocol::{AMQPClass, channel, confirm, connection};
@@ -12,10 +15,10 @@ pub(crate) const POSITION: &str = "postrider_position";
 /// The size of a frame without its payload: type, channel, length and end marker.
 pub(crate) const OVERHEAD: usize = 8;
 
-/// A buffer that a large message has grown beyond this size is freed once it is written.
-const KEPT_BYTES_MAX: usize = 4 << 20;
-/// Room for the heartbeats and replies that are added while a large message is written.
-const SPARE_BYTES: usize = 64 << 10;
+/// A body of this size is written from its message instead of being copied.
+const SHARED_BODY_BYTES: usize = 1 << 20;
+/// Each frame of such a body takes two writes, which pays only for large frames.
+const SHARED_FRAME_BYTES: usize = 32 << 10;
 
 const BASIC_CLASS: u16 = 60;
 const PUBLISH_METHOD: u16 = 40;
@@ -24,24 +27,68 @@ const PERSISTENT: u8 = 2;
 /// A buffer of encoded frames.
 #[derive(Debug, Default)]
 pub(crate) struct Frames {
+    /// What precedes `bytes`, up to the end of the last shared body.
+    segments: VecDeque<Segment>,
+    segment_bytes: usize,
+    /// The end of the buffer.
     pub(crate) bytes: Vec<u8>,
     /// The number of bytes that were removed from the front.
     removed: u64,
 }
 
+#[derive(Debug)]
+enum Segment {
+    Encoded(Vec<u8>),
+    Body(Message, Range<usize>),
+}
+
+impl Segment {
+    fn bytes(&self) -> &[u8] {
+        match self {
+            Self::Encoded(bytes) => bytes,
+            Self::Body(message, range) => &message.body()[range.clone()],
+        }
+    }
+}
+
 impl Frames {
+    pub(crate) fn len(&self) -> usize {
+        self.segment_bytes + self.bytes.len()
+    }
+
     /// The offset of the buffer's end among all bytes of the connection.
     pub(crate) fn end(&self) -> u64 {
-        self.removed + self.bytes.len() as u64
+        self.removed + self.len() as u64
+    }
+
+    /// Some of the bytes that follow the first `offset`.
+    pub(crate) fn after(&self, mut offset: usize) -> &[u8] {
+        for bytes in self.segments.iter().map(Segment::bytes) {
+            if offset < bytes.len() {
+                return &bytes[offset..];
+            }
+            offset -= bytes.len();
+        }
+        &self.bytes[offset..]
     }
 
     /// Removes the first `count` bytes, which have been written.
-    pub(crate) fn remove(&mut self, count: usize) {
-        self.bytes.drain(..count);
+    pub(crate) fn remove(&mut self, mut count: usize) {
         self.removed += count as u64;
-        if self.bytes.is_empty() && self.bytes.capacity() > KEPT_BYTES_MAX {
-            self.bytes = Vec::new();
+        self.segment_bytes = self.segment_bytes.saturating_sub(count);
+        while let Some(segment) = self.segments.front_mut() {
+            let length = segment.bytes().len();
+            if count < length {
+                match segment {
+                    Segment::Encoded(bytes) => drop(bytes.drain(..count)),
+                    Segment::Body(_, range) => range.start += count,
+                }
+                return;
+            }
+            count -= length;
+            self.segments.pop_front();
         }
+        self.bytes.drain(..count);
     }
 
     /// Appends the bytes that start a connection.
@@ -115,14 +162,26 @@ impl Frames {
             out.u64(message.body().len() as u64);
             out.properties(message);
         });
-        // Growing frame by frame would copy a large body several times.
-        let bytes = message.body().len();
-        if bytes > SPARE_BYTES {
-            self.bytes.reserve(bytes + OVERHEAD * bytes.div_ceil(frame_max - OVERHEAD) + SPARE_BYTES);
-        }
+        let is_shared = message.body().len() >= SHARED_BODY_BYTES && frame_max >= SHARED_FRAME_BYTES;
+        let mut start = 0;
         for part in message.body().chunks(frame_max - OVERHEAD) {
-            self.frame(FRAME_BODY, channel, |out| out.bytes.extend_from_slice(part));
+            if is_shared {
+                self.shared_body_frame(channel, message, start..start + part.len());
+            } else {
+                self.frame(FRAME_BODY, channel, |out| out.bytes.extend_from_slice(part));
+            }
+            start += part.len();
         }
+    }
+
+    fn shared_body_frame(&mut self, channel: u16, message: &Message, part: Range<usize>) {
+        self.u8(FRAME_BODY);
+        self.u16(channel);
+        self.u32(u32::try_from(part.len()).expect("a frame is no larger than was agreed"));
+        self.segment_bytes += self.bytes.len() + part.len();
+        self.segments.push_back(Segment::Encoded(std::mem::take(&mut self.bytes)));
+        self.segments.push_back(Segment::Body(message.clone(), part));
+        self.u8(FRAME_END);
     }
 
     /// Appends a frame whose payload is written by `fill`.

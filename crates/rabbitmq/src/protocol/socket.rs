@@ -61,7 +61,7 @@ impl AmqpSocket {
 
     /// The number of bytes waiting to be written.
     pub(crate) fn unwritten(&self) -> usize {
-        self.out.bytes.len() - self.written
+        self.out.len() - self.written
     }
 
     /// The number of bytes written since the connection was opened.
@@ -74,8 +74,8 @@ impl AmqpSocket {
         poll_fn(|cx| {
             let stream = &mut self.stream;
             let mut progress = IoProgress::default();
-            while self.write_error.is_none() && self.written < self.out.bytes.len() {
-                match Pin::new(&mut *stream).poll_write(cx, &self.out.bytes[self.written..]) {
+            while self.write_error.is_none() && self.written < self.out.len() {
+                match Pin::new(&mut *stream).poll_write(cx, self.out.after(self.written)) {
                     Poll::Ready(Ok(0)) => {
                         self.write_error = Some((Instant::now(), io::ErrorKind::WriteZero.into()));
                     }
@@ -87,7 +87,7 @@ impl AmqpSocket {
                     Poll::Pending => break,
                 }
             }
-            if self.written == self.out.bytes.len() {
+            if self.written == self.out.len() {
                 self.out.remove(self.written);
                 self.written = 0;
                 // A TLS stream buffers writes until it is flushed.

@@ -118,7 +118,7 @@ impl Channels {
     pub(crate) fn write(&mut self, now: Duration, out: &mut Frames) {
         self.assign(now);
         self.add_lanes(now, out);
-        while out.bytes.len() < UNWRITTEN_MAX
+        while out.len() < UNWRITTEN_MAX
             && let Some(&number) = self.writing.front()
         {
             let frame_max = self.frame_max;

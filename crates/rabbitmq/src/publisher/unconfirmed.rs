@@ -72,7 +72,7 @@ impl UnconfirmedBatch {
 
     /// Encodes messages in order until `out` holds `enough` bytes. Returns whether all messages are encoded.
     pub(crate) fn write(&mut self, out: &mut Frames, channel: u16, frame_max: usize, enough: usize) -> bool {
-        while out.bytes.len() < enough
+        while out.len() < enough
             && let Some(message) = self.unwritten.pop_front()
         {
             out.publish(channel, &message, frame_max);

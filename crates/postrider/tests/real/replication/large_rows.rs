@@ -160,14 +160,20 @@ mod extended {
     #[tokio::test]
     async fn marking_does_not_collect_the_payloads_that_a_filter_reads() -> Result<()> {
         let table = "create table events (id int primary key, aggregate_type text default 'order', aggregate_id text default '1',
-            event_type text default 'placed', payload json); grant select, update, delete on events to public";
+            event_type text default 'placed', payload json)";
         let settings = [
             ("outbox.table", "events"),
             ("outbox.delete_published", "true"),
             ("outbox.only", "payload->>kind=sent"),
             ("limits.in_flight_bytes", "1000000"),
         ];
-        let env = TestEnv::with_tables("large marks", table, &settings).await?;
+        let mut env = TestEnv::uninitialized(Scope::shared("large marks").await?).await?;
+        for (key, value) in settings {
+            env.set(key, value);
+        }
+        env.execute(&format!("{table}; grant select, update, delete on events to public")).await?;
+        expect(&env.admin, "init --existing skip", 0).await?;
+        env.grant().await?;
         let mut relay = env.start_relay().await?;
         let before = relay.usage()?.peak_rss_bytes;
         env.execute(&format!(
