@@ -3,7 +3,7 @@
 use clap::Command;
 
 /// The examples of each top-level command, without the program's name.
-const EXAMPLES: [(&str, &[&str]); 18] = [
+const EXAMPLES: [(&str, &[&str]); 19] = [
     ("run", &["run --config postrider.toml"]),
     ("init", &["init --roles", "init --source polling --dry-run"]),
     ("doctor", &["doctor", "doctor --fix"]),
@@ -15,7 +15,7 @@ const EXAMPLES: [(&str, &[&str]); 18] = [
         &[
             "verify",
             "verify --consumer billing --repair",
-            "verify --consumer audit --queue audit --bind 'order.*' --inbox-url postgres://ops@db2/audit",
+            "verify --consumer audit --bind 'order.*' --inbox-url postgres://ops@db2/audit",
         ],
     ),
     ("tail", &["tail --aggregate order/42"]),
@@ -45,6 +45,7 @@ const EXAMPLES: [(&str, &[&str]); 18] = [
         ],
     ),
     ("parked", &["parked list --queue billing.parked", "parked retry --queue billing.parked --all"]),
+    ("consumers", &["consumers apply --admin postgres --operator ops", "consumers start analytics"]),
     ("queue", &["queue declare billing --bind 'order.*'"]),
     ("prune", &["prune --older-than 7d --dry-run"]),
     ("erase", &["erase --aggregate customer/42 --yes"]),

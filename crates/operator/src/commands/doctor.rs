@@ -57,7 +57,6 @@ pub async fn doctor(config: &Config, args: Doctor) -> anyhow::Result<ExitCode> {
             .fix("set message.reply_to to the name of a queue")
     });
     findings.extend(broker.into_iter().chain(addresses).chain(paused).chain(token).chain(reply_to));
-    findings.extend(Box::pin(consumers::check(config)).await);
     if args.output.json {
         print_json(&findings)?;
     } else if args.fix {

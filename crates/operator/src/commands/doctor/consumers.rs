@@ -12,14 +12,12 @@ use serde_json::Value;
 
 use super::finding::{Finding, Level};
 use super::list::Code;
-use crate::commands::connect;
 
 const APPLY: &str = "postrider consumers apply";
 
-/// A server that cannot be reached is reported by the other checks.
-pub(super) async fn check(config: &Config) -> Vec<Finding> {
-    let Ok(admin) = connect(config).await else { return Vec::new() };
-    let Ok(records) = consumers::recorded(&admin, &config.postgres.slot).await else { return Vec::new() };
+/// A missing schema or privilege is reported by the other checks.
+pub(super) async fn check(admin: &Admin, config: &Config) -> Vec<Finding> {
+    let Ok(records) = consumers::recorded(admin, &config.postgres.slot).await else { return Vec::new() };
     let mut findings = Vec::new();
     for Record { description, holds_back, .. } in &records {
         let name = &description.name;
@@ -39,7 +37,7 @@ pub(super) async fn check(config: &Config) -> Vec<Finding> {
     }
     for consumer in &config.consumers {
         let record = records.iter().find(|record| record.description.name == consumer.name);
-        findings.push(match Box::pin(find_problem(&admin, config, consumer, record)).await {
+        findings.push(match Box::pin(find_problem(admin, config, consumer, record)).await {
             Some(finding) => finding,
             None => Finding::passed(Side::Postgres, format!("the consumer {:?} is set up", consumer.name)),
         });

@@ -165,7 +165,7 @@ mod extended {
         let orders = operator("orders");
         expect(&orders, &format!("replay --queue billing --id {placed}"), 0).await?;
         assert_eq!(site.consume("billing", "billing").await?, placed);
-        expect(&orders, "parked list billing", 0).await?;
+        expect(&orders, "parked list --queue billing.parked", 0).await?;
         billing
             .batch_execute("select postrider.inbox_defer('billing', 'stuck', '', '{}', '1 day', 'poison')")
             .await?;
