@@ -44,6 +44,11 @@
     {{- fail (printf "database %s would store a password in a ConfigMap: use secrets.%sPassword or secrets.%sUrl" $.name $server $server) }}
   {{- end }}
 {{- end }}
+{{- range .config.consumer }}
+  {{- if regexMatch `://[^/@ ]*:[^/@ ]+@|password *=` (toString .inbox) }}
+    {{- fail (printf "database %s would store a password in a ConfigMap: mount a Secret with volumes and volumeMounts, and use inbox_password_file" $.name) }}
+  {{- end }}
+{{- end }}
 {{- if not (has (dig "http" "listen" "" .config | default "0.0.0.0:9465") (list "0.0.0.0:9465" "[::]:9465")) }}
   {{- fail (printf "database %s sets config.http.listen: remove it or use [::]:9465 for IPv6, because the probes use port 9465" .name) }}
 {{- end }}

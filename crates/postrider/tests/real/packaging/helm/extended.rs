@@ -215,6 +215,10 @@ async fn the_documented_values_render_and_mistakes_are_explained() -> Result<()>
     let rendered = render("defaults.config.recover.auto=true,databases[0].config.recover.auto=false").await?;
     assert!(rendered.contains("auto = false") && rendered.contains("auto = true"), "{rendered}");
 
+    let rendered =
+        render("databases[0].config.consumer[0].name=audit,databases[0].config.consumer[0].bind={#}").await?;
+    assert!(rendered.contains("[[consumer]]") && rendered.contains(r##"bind = ["#"]"##), "{rendered}");
+
     let ipv6 = render("defaults.config.http.listen=[::]:9465").await?;
     assert!(ipv6.contains(r#"POSTRIDER_HTTP_LISTEN, value: "[::]:9465""#), "{ipv6}");
 
@@ -230,6 +234,7 @@ async fn the_documented_values_render_and_mistakes_are_explained() -> Result<()>
         (same_url, "would read the same slot"),
         ("defaults.config.rabbitmq.urls={amqp://relay:secret@rabbitmq}", "use secrets.rabbitmqPassword"),
         ("databases[0].config.postgres.url=host=db password=secret", "use secrets.postgresPassword"),
+        ("databases[0].config.consumer[0].inbox=postgres://ops:secret@db", "use inbox_password_file"),
         ("defaults.config.http.listen=127.0.0.1:80", "the probes use port 9465"),
         ("defaults.init.enabled=false", "only the init job applies"),
     ] {
