@@ -25,10 +25,12 @@ pub async fn described<'a>(admin: &Admin, config: &'a Config) -> Result<Vec<Desc
     for Description { name, .. } in records.iter().map(|record| &record.description) {
         if !config.consumers.iter().any(|consumer| consumer.name == *name) {
             let what = format!("the configuration lacks the consumer {name:?}, which the database records");
-            let why =
-                "give --config with the relay's own file, or else forget a consumer that no longer exists";
-            let fix = postrider_relay::ShellCommand::new("postrider consumers forget").argument(name);
-            return Err(FatalProblem::new(Reason::Consumers, what, why).fix(fix.to_string()).into());
+            // Forgetting the consumer is not the fix, because the usual cause is a missing option.
+            let why = format!(
+                "give --config with the relay's own file. Only if the consumer no longer exists, run {}",
+                postrider_relay::ShellCommand::new("postrider consumers forget").argument(name)
+            );
+            return Err(FatalProblem::new(Reason::Consumers, what, why).into());
         }
     }
     let describe = |consumer: &'a Consumer| {

@@ -289,11 +289,23 @@ pub(crate) async fn last_rows<T>(
 }
 
 /// The select list from which [`read_rows`] builds an [`OutboxRow`], for the row `o`.
-pub(super) fn row_columns(admin: &Admin, outbox: &Outbox) -> String {
+fn row_columns(admin: &Admin, outbox: &Outbox) -> String {
+    select_list(outbox, &outbox.bytes(admin.encoding()))
+}
+
+/// Like [`row_columns`], but a value above `bytes_max` is read as empty. No message can be made of such a row.
+pub(super) fn bounded_row_columns(admin: &Admin, outbox: &Outbox, bytes_max: usize) -> String {
+    let cells = format!(
+        "array(select case when length(cell) > {bytes_max} then ''::bytea else cell end from unnest({}) cell)",
+        outbox.bytes(admin.encoding())
+    );
+    select_list(outbox, &cells)
+}
+
+fn select_list(outbox: &Outbox, cells: &str) -> String {
     format!(
-        "{}::oid as outbox, {} as cells, {} as id_text, {} as time_us",
+        "{}::oid as outbox, {cells} as cells, {} as id_text, {} as time_us",
         outbox.oid,
-        outbox.bytes(admin.encoding()),
         outbox.part(Role::Id).map_or("null::text".to_owned(), |id| format!("format('%s', {id})")),
         unix_us(outbox.time().as_deref().unwrap_or("null")),
     )

@@ -4,8 +4,9 @@
 //! configuration no longer has.
 
 use std::process::ExitCode;
+use std::time::{Duration, Instant};
 
-use anyhow::Context as _;
+use anyhow::{Context as _, bail};
 use postrider_postgres::connect::sqlstate::Operation;
 use postrider_postgres::consumers::{self, Description, Record};
 use postrider_postgres::preflight::{self, Intent};
@@ -13,18 +14,23 @@ use postrider_postgres::{Admin, RelayTarget, Server, setup};
 use postrider_rabbitmq::{Declaration, Settings, Topology, TopologyObject, unbind_topology};
 use postrider_relay::ShellCommand;
 use postrider_service::config::{Config, Consumer, build};
-use postrider_service::consumers::{described, description};
+use postrider_service::consumers::pruning::Period;
+use postrider_service::consumers::{Described, described, description};
+use postrider_service::output::table::count;
 use postrider_service::output::{notice, print};
 
 use super::{grants, permissions};
 use crate::cli::ApplyArgs;
-use crate::commands::{check_configuration, queue, report_wait, server};
+use crate::commands::{check_configuration, compare_for_pruning, queue, report_wait, server};
 use crate::queries;
 
 /// Reads when the consumer $1 completed its oldest message.
 const FIRST_COMPLETION: &str = r#"
 select to_char(completed_at at time zone 'UTC', 'YYYY-MM-DD"T"HH24:MI:SS.US"Z"') as time
 from postrider.inbox where consumer = $1 and status = 'completed' order by completed_at limit 1"#;
+
+/// How long a consumer may take to handle the events that are on their way.
+const CATCH_UP: Duration = Duration::from_secs(3);
 
 pub(super) async fn apply(config: &Config, args: &ApplyArgs) -> anyhow::Result<ExitCode> {
     let target = build::target(config)?;
@@ -89,6 +95,11 @@ impl Run<'_> {
             }
             return Ok(());
         }
+        if let Some(record) =
+            record.filter(|record| consumer.has_inbox() && is_wider(&wanted, &record.description))
+        {
+            Box::pin(self.require_complete(consumer, record)).await?;
+        }
         let declarations = queue::declare(&settings, &topology, dry_run).await?;
         for declaration in &declarations {
             print(&format!("  {}: {}\n", declaration.object, queue::state(declaration, dry_run)))?;
@@ -113,6 +124,28 @@ impl Run<'_> {
         };
         consumers::record(self.admin, slot, &wanted).await?;
         Ok(consumers::record_start(self.admin, slot, &consumer.name, since.as_deref()).await?)
+    }
+
+    /// Fails if the consumer lacks an event of its recorded bindings. New bindings move its start, which would hide that loss.
+    async fn require_complete(&self, consumer: &Consumer, record: &Record) -> anyhow::Result<()> {
+        let mut before = consumer.clone();
+        (before.bind, before.exchange) =
+            (record.description.bindings.clone(), record.description.exchange.clone());
+        let section = Described { consumer: &before, since: record.since.clone(), is_started: true };
+        let until = queries::resolve_time(self.admin, "now", 0).await?.map_err(anyhow::Error::msg)?;
+        let (period, began) = (Period { until, cutoff_us: i64::MAX }, Instant::now());
+        loop {
+            let is_last = began.elapsed() >= CATCH_UP;
+            match compare_for_pruning(self.admin, self.config, &section, &period).await?.events {
+                0 => return Ok(()),
+                events if is_last => bail!(
+                    "it lacks {} of its present bindings, which verify and prune would no longer expect. Undo the change of \
+                     its section, run postrider verify --until now, and make the change again when that passes",
+                    count(events, "event")
+                ),
+                _ => tokio::time::sleep(CATCH_UP / 3).await,
+            }
+        }
     }
 
     async fn set_up_inbox(&self, consumer: &Consumer) -> anyhow::Result<Option<Admin>> {

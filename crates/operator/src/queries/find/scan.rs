@@ -26,7 +26,7 @@ pub use self::selection::Selection;
 use self::selection::{Conditions, times};
 use super::{Evidence, FoundEvents, FoundRow, Outstanding, RowProof, WHAT, outstanding};
 use crate::queries::events::{
-    OutboxRow, read_rows, row_columns, searchable_outboxes, unix_us, with_select_grants,
+    OutboxRow, bounded_row_columns, read_rows, searchable_outboxes, unix_us, with_select_grants,
 };
 use crate::queries::replay::ReplayPlan;
 
@@ -55,6 +55,8 @@ struct Table {
     key: Vec<String>,
     /// The key is the row's physical location.
     is_keyless: bool,
+    /// A relay compares before it prunes, and must not hold a row that it would not read from its source.
+    row_bytes_max: usize,
 }
 
 /// The selected rows of one table between two keys, inclusive.
@@ -140,7 +142,7 @@ impl<'a> Scan<'a> {
             let key = key(admin, target, &outbox).await?;
             let is_keyless = key.is_none();
             let key = key.unwrap_or_else(|| vec!["o.ctid".to_owned(), "o.tableoid".to_owned()]);
-            let table = Table { outbox, conditions, key, is_keyless };
+            let table = Table { outbox, conditions, key, is_keyless, row_bytes_max: target.row_bytes_max };
             pages.extend(table.pages(admin, tables.len()).await?);
             tables.push(table);
         }
@@ -414,7 +416,7 @@ impl Table {
         terms.extend((self.key.len() > 1).then(|| is_between(self.key.len())));
         let statement = format!(
             "select {}, {} as key_text, {more} from {} o where {}",
-            row_columns(admin, &self.outbox),
+            bounded_row_columns(admin, &self.outbox, self.row_bytes_max),
             self.key_text(),
             self.outbox.from(),
             terms.join(" and ")

@@ -42,6 +42,11 @@ async fn a_description_is_applied_changed_and_forgotten() -> Result<()> {
     // Creating the queue again must not excuse what it has missed.
     expect(&narrow, "consumers apply", 0).await?;
     ensure!(expect(&narrow, "verify --until now", 1).await?.0.contains(&order));
+    // Neither must a new pattern.
+    ensure!(expect(&wide, "consumers apply", 1).await?.1.contains("lacks 1 event of its present bindings"));
+    env.execute(&format!("select postrider.inbox_claim('{name}', '{order}')")).await?;
+    expect(&wide, "consumers apply", 0).await?;
+    expect(&wide, "verify --until now", 0).await?;
 
     let (_, refusal) = expect(&env.admin, "prune --older-than 0s --yes", 1).await?;
     ensure!(refusal.contains("lacks the consumer") && refusal.contains("consumers forget"), "{refusal}");

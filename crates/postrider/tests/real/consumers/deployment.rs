@@ -158,6 +158,7 @@ mod extended {
                 "{report}"
             );
             expect(&operator(name), "verify --until now", 0).await?;
+            expect(&operator(name), "prune --older-than 7d --dry-run", 0).await?;
             expect(&operator(name), "prune --older-than 7d --yes", 0).await?;
         }
 

@@ -133,5 +133,11 @@ async fn a_relay_keeps_the_partition_of_an_event_that_a_consumer_lacks() -> Resu
     wait_rows("").await?;
     relay.wait_metric("postrider_consumers_holding_pruning", &[], 0.0).await?;
     relay.expect_drain().await?;
+
+    let mut relay = RelayProcess::start(&pruning(&env.program))?;
+    relay.wait_ready(LIMIT).await?;
+    relay.wait_log("the configuration lacks the consumer", LIMIT).await?;
+    relay.wait_metric("postrider_consumers_holding_pruning", &[], 1.0).await?;
+    relay.expect_drain().await?;
     delete_queues(&env).await
 }
