@@ -17,6 +17,8 @@ use crate::source::wal::streamed::{Doubt, StreamedTransactions};
 
 /// Large enough to read a burst of WAL in a few system calls.
 const READ_BYTES: usize = 128 * 1024;
+/// What precedes a pgoutput message in its `CopyData` message.
+const XLOG_DATA_HEADER_BYTES: usize = 25;
 
 /// Why a receiver has no more frames.
 #[derive(Debug)]
@@ -90,7 +92,9 @@ async fn read_message(
     socket.read_exact(&mut header).await?;
     let [tag, length @ ..] = header;
     let length = (u32::from_be_bytes(length) as usize).saturating_sub(length.len());
-    wait_before_reading(frames, length).await.map_err(WireError::connection)?;
+    wait_before_reading(frames, length.saturating_sub(XLOG_DATA_HEADER_BYTES))
+        .await
+        .map_err(WireError::connection)?;
     let message = if tag == b'd' && length > row_bytes_max {
         let payload = Box::pin(read_oversized(&mut *socket, length, is_in_block, row_bytes_max)).await?;
         BackendMessage { tag, payload }
