@@ -199,13 +199,15 @@ pub async fn drain(queue: &Queue) -> Result<Vec<Delivery>> {
 
 /// Consumes the messages that `queue` has now. Unlike [`drain`], this works with a single active consumer.
 pub async fn take_ready(queue: &Queue) -> Result<Vec<Delivery>> {
-    let ready = queue.depth().await? as usize;
+    // A message without an id marks the end.
+    publish(queue.url(), "", queue.name(), vec![Message::default()]).await?;
     let consumer = Consumer::start(queue).await?;
+    let is_end = |delivery: &Delivery| delivery.message_id().is_empty();
     crate::eventually("the queue's messages", crate::LIMIT, async || {
-        Ok((consumer.count() >= ready).then_some(()))
+        Ok(consumer.deliveries().iter().any(is_end).then_some(()))
     })
     .await?;
-    consumer.stop().await
+    Ok(consumer.stop().await?.into_iter().filter(|delivery| !is_end(delivery)).collect())
 }
 
 impl Record {
