@@ -69,10 +69,8 @@ async fn find_problem(
         }
         _ => return Some(problem(Level::Error, "has not been set up", "it may get no events").fix(APPLY)),
     }
-    if let Some(what) = Box::pin(broker_problem(config, consumer)).await {
-        let what = format!("the consumer {name:?} {what}");
-        let why = "it misses events; after the fix, postrider verify finds them";
-        return Some(Finding::broker(Code::ConsumerNotSetUp, Level::Error, what, why).fix(APPLY));
+    if let Some(finding) = Box::pin(broker_problem(config, consumer)).await {
+        return Some(finding);
     }
     let has_inbox = async {
         match connect_inbox(consumer, admin).await? {
@@ -92,10 +90,21 @@ async fn find_problem(
 }
 
 /// Only the management API can show bindings.
-async fn broker_problem(config: &Config, consumer: &Consumer) -> Option<String> {
+async fn broker_problem(config: &Config, consumer: &Consumer) -> Option<Finding> {
+    let problem = |level, what: String, why: &str| {
+        Finding::broker(
+            Code::ConsumerNotSetUp,
+            level,
+            format!("the consumer {:?} {what}", consumer.name),
+            why,
+        )
+    };
+    let misses = |what| {
+        problem(Level::Error, what, "it misses events; after the fix, postrider verify finds them").fix(APPLY)
+    };
     let settings = build::publisher(config).ok()?;
     let Some(length) = Box::pin(queue_length(&settings, &consumer.queue)).await.ok()? else {
-        return Some(format!("has no queue {:?}", consumer.queue));
+        return Some(misses(format!("has no queue {:?}", consumer.queue)));
     };
     let endpoint = settings.endpoints.first()?;
     let api = Management::parse(config.rabbitmq.management_url.as_ref()?.expose()).ok()?;
@@ -105,7 +114,12 @@ async fn broker_problem(config: &Config, consumer: &Consumer) -> Option<String> 
         length.hash_exchange.as_ref().map_or(("q", &consumer.queue), |name| ("e", name));
     let bindings: Vec<Value> =
         api.get(&["bindings", endpoint.vhost(), "e", exchange, kind, destination]).await.ok()??;
-    let is_bound = |pattern: &&String| bindings.iter().any(|binding| binding["routing_key"] == **pattern);
-    let missing = consumer.bind.iter().find(|pattern| !is_bound(pattern))?;
-    Some(format!("is not bound to the exchange {exchange:?} with {missing:?}"))
+    let bound: Vec<_> = bindings.iter().filter_map(|binding| binding["routing_key"].as_str()).collect();
+    if let Some(missing) = consumer.bind.iter().find(|pattern| !bound.contains(&pattern.as_str())) {
+        return Some(misses(format!("is not bound to the exchange {exchange:?} with {missing:?}")));
+    }
+    let extra = bound.iter().find(|pattern| !consumer.bind.iter().any(|own| own == *pattern))?;
+    let why =
+        "verify, prune and erase ignore those events; add the pattern to its section, or remove the binding";
+    Some(problem(Level::Warning, format!("is also bound with {extra:?}, which its section lacks"), why))
 }

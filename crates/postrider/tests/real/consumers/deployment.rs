@@ -175,6 +175,15 @@ mod extended {
         expect(&inbox, "inbox prune --older-than 30d --yes", 0).await?;
         expect(&orders, "erase --aggregate order/1 --yes", 0).await?;
 
+        let admin = site.broker.url("admin", PASSWORD, "shop");
+        let management = site.localized("http://admin:PASSWORD@mq.example:15672")?;
+        let doctor = site.program("orders").set("rabbitmq.management_url", management);
+        let queue = Queue::existing(&admin, "billing");
+        queue.bind("postrider", "bank.*").await?;
+        ensure!(expect(&doctor, "doctor", 0).await?.0.contains("is also bound with \"bank.*\""));
+        queue.unbind("postrider", "order.*").await?;
+        ensure!(expect(&doctor, "doctor", 1).await?.0.contains("is not bound to the exchange"));
+
         // One service can do nothing in the database of another.
         let intruder = Sql::connect(&site.server.url("billing_app", PASSWORD, "orders")).await?;
         ensure!(emit(&intruder, "order", "forged").await.is_err());
