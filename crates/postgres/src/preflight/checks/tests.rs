@@ -304,7 +304,7 @@ fn a_replaced_slot_is_detected() {
         slot(inspection).confirmed_flush_lsn = Some(Lsn(0x101));
     });
     // An unrecorded slot can be adopted only if the publication is provably older.
-    assert_problem(Reason::SlotUnrecorded, &["postrider init"], |inspection| {
+    assert_problem(Reason::SlotUnrecorded, &["postrider init --existing skip"], |inspection| {
         inspection.record = None;
         publication(inspection).xmin_age = 11;
     });
