@@ -6,6 +6,7 @@ mod comparison;
 mod doubts;
 mod examination;
 mod expected;
+mod holding;
 mod inbox;
 mod lacking;
 mod missing;

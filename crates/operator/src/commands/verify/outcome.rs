@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use serde::Serialize;
 
 use super::expected::Candidate;
-use super::lacking::Holding;
+use super::holding::Holding;
 use super::missing::Missing;
 use super::reason::{Counts, Reason};
 use super::verdict::Verdict;

@@ -1,0 +1,33 @@
+//! Decides which verdicts keep an event's row from being pruned.
+
+use postrider_service::consumers::pruning::Lacking;
+
+use super::reason::Reason;
+use super::verdict::Verdict;
+use crate::queries::Age;
+
+/// Counts the events that hold pruning back.
+#[derive(Default)]
+pub(super) struct Holding {
+    /// Later events do not count, because their rows stay anyway.
+    pub(super) cutoff_us: i64,
+    /// The consumer has begun with the history, which includes the rows that are older than the relay.
+    pub(super) has_history: bool,
+    pub(super) found: Lacking,
+}
+
+impl Holding {
+    pub(super) fn add(&mut self, age: Age, verdict: Verdict) {
+        // Nothing else sends such a row, and `init --existing skip` has allowed its deletion.
+        let is_skipped = verdict == Verdict::Unknown(Reason::OlderThanRelay) && !self.has_history;
+        if verdict.is_accounted_for() || is_skipped {
+            return;
+        }
+        // Pruning goes by one of these times. A row that has neither keeps all others.
+        let time_us = age.event_us.into_iter().chain(age.committed_us).min().unwrap_or(0);
+        if time_us < self.cutoff_us {
+            self.found.events += 1;
+            self.found.earliest_us = self.found.earliest_us.into_iter().chain([time_us]).min();
+        }
+    }
+}
