@@ -61,10 +61,15 @@ async fn follow_procedure(env: &TestEnv, reports: &Scope) -> Result<()> {
         .output()
         .await?;
     ensure!(output.status.success(), "{output:?}");
-    // The list also has the invoice, for which the queue is not bound.
+    // The list also has the invoice, for which the queue is not bound. The request also has the replaced timer, which the
+    // relay then leaves out.
     let listed = std::fs::read_to_string(directory.folder().join("events.csv"))?.lines().skip(1).count();
-    let replayed = format!("send {} events again", listed - 1);
-    ensure!(String::from_utf8_lossy(&output.stdout).contains(&replayed), "{listed} are listed: {output:?}");
+    let printed = String::from_utf8_lossy(&output.stdout);
+    for line in
+        [&format!("send {listed} events again"), "not bound for them: 1\n", "which were not sent: 1\n"]
+    {
+        ensure!(printed.contains(line), "{listed} are listed: {output:?}");
+    }
     Ok(())
 }
 
@@ -123,6 +128,8 @@ async fn the_events_of_a_period_are_handled_again_once_and_in_order() -> Result<
     emit(&env, "'order', '3'", "next", "2", after).await?;
     env.wait_acknowledged().await?;
     drain(&env.queue).await?;
+    // The replaced timer is in the period only once its time has come.
+    env.execute("select pg_sleep_until(min(due_at)) from postrider.outbox").await?;
     follow_procedure(&env, &reports).await?;
     assert_eq!(text(&sql, "select counter::text from report").await?, "2");
     consume(urls(), "corrected", 6, 1).await?;
