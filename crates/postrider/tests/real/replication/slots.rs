@@ -100,7 +100,7 @@ async fn manually_created_slot_is_accepted_after_init() -> Result<()> {
     env.execute(&format!("select pg_drop_replication_slot('{name}'); delete from postrider.relay")).await?;
     env.execute(&format!("select pg_create_logical_replication_slot('{name}', 'pgoutput')")).await?;
     let error = env.expect_error_and_fix(&["is not recorded in postrider.relay"]).await?;
-    assert_eq!(error.fixes, ["postrider init"]);
+    assert_eq!(error.fixes, ["postrider init --existing skip"]);
 
     env.execute("drop table postrider.relay").await?;
     let error = expect_fatal_error(&env.program, &["the schema postrider is incomplete"]).await?;
