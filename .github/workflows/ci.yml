@@ -24,7 +24,7 @@ jobs:
         extended: [false, true]
     # As root on Debian, xtask installs the packages that it needs. The init process reaps killed servers.
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       # The Helm tests run the relay in a user namespace with its own /proc, which Docker forbids by default.
       options: --init --shm-size=1g ${{ matrix.extended && '--privileged' || '' }}
     env:
@@ -43,14 +43,7 @@ jobs:
       - if: matrix.extended
         run: rustup component add clippy rustfmt
       - if: matrix.extended
-        uses: mamba-org/setup-micromamba@v3
-        with:
-          init-shell: none
-      # Some packages of the tests need a newer Node.js than Debian's.
-      - if: matrix.extended
-        uses: actions/setup-node@v7
-        with:
-          node-version: 20
+        uses: ./.github/actions/languages
       - run: cargo xtask test --yes ${{ matrix.extended && '--extended' || '' }}
         # This is enough for a run without caches. It ends before the job's limit, so that the cache is still saved.
         timeout-minutes: 180
@@ -73,7 +66,7 @@ jobs:
     timeout-minutes: 30
     # The image has none of the tests' servers.
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       options: --init
     steps:
       - uses: actions/checkout@v5
@@ -102,24 +95,6 @@ jobs:
         with:
           cache-on-failure: true
       - run: cargo check --locked --package postrider-inbox --features sqlx
-
-  oldest-rust:
-    name: Oldest supported Rust
-    runs-on: ubuntu-24.04
-    timeout-minutes: 30
-    steps:
-      - uses: actions/checkout@v5
-      - name: Select the rust-version of Cargo.toml
-        run: |
-          version=$(sed -n 's/^rust-version = "\(.*\)"$/\1/p' Cargo.toml)
-          grep "Rust $version or later" README.md
-          rustup toolchain install "$version" --profile minimal
-          rustup override set "$version"
-      - uses: Swatinem/rust-cache@v2
-        with:
-          cache-on-failure: true
-      # sqlx 0.9 needs a newer Rust.
-      - run: cargo build --locked --workspace --all-targets --features all-tests,sqlx,metrics-0_25
 
   audit:
     name: Licences and advisories

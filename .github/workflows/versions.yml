@@ -19,7 +19,7 @@ jobs:
       matrix:
         postgres: [14, 15, 16, 17, 18]
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       options: --init --shm-size=1g
     env:
       CARGO_INCREMENTAL: "0"

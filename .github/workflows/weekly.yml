@@ -27,7 +27,7 @@ jobs:
           - test --weekly
     # As root on Debian, xtask installs the packages that it needs. The init process reaps killed servers.
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       # The tests of lost hosts create network namespaces, which Docker forbids by default.
       options: --init --shm-size=1g ${{ matrix.command == 'test --weekly' && '--privileged' || '' }}
     env:
@@ -38,13 +38,7 @@ jobs:
           # Some tests read an earlier release from the history.
           fetch-depth: 0
       - run: git config --global --add safe.directory '*'
-      - uses: mamba-org/setup-micromamba@v3
-        with:
-          init-shell: none
-      # Some packages of the tests need a newer Node.js than Debian's.
-      - uses: actions/setup-node@v7
-        with:
-          node-version: 20
+      - uses: ./.github/actions/languages
       - run: cargo xtask ${{ matrix.command }} --yes
       - if: failure() && startsWith(matrix.command, 'failover')
         uses: actions/upload-artifact@v7
@@ -57,7 +51,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 90
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       options: --init --shm-size=1g
     env:
       CARGO_INCREMENTAL: "0"

@@ -11,7 +11,7 @@ fn main() {
     let given = env::var("BUILD_COMMIT").ok().filter(|commit| !commit.is_empty());
     let is_release = env::var("PROFILE").is_ok_and(|profile| profile == "release");
     let commit = given.or_else(|| is_release.then(checked_out_commit).flatten());
-    let suffix = commit.map(|commit| format!(" ({commit})")).unwrap_or_default();
+    let suffix = commit.map_or_default(|commit| format!(" ({commit})"));
     println!("cargo::rustc-env=VERSION_WITH_COMMIT={}{suffix}", env!("CARGO_PKG_VERSION"));
 }
 

@@ -98,7 +98,7 @@ impl Delivery {
             arrived: Instant::now(),
             arrived_at: SystemTime::now(),
             properties: Properties::from(properties),
-            headers: properties.headers().map(headers).unwrap_or_default(),
+            headers: properties.headers().map_or_default(headers),
             body,
         }
     }

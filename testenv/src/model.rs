@@ -46,7 +46,7 @@ pub use rollout::Rollout;
 pub use step::Sequence;
 
 /// The delay of scheduled events that do not fall due during their sequence.
-const NEVER: Duration = Duration::from_secs(24 * 60 * 60);
+const NEVER: Duration = Duration::from_hours(24);
 
 /// A difference between the system and the model.
 #[derive(Clone, Debug)]

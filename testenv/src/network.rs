@@ -30,7 +30,7 @@ pub const SILENT: &str = "2001:db8::1";
 
 /// The variable that marks the repetition of a test. Its value names the network namespace of the first process.
 const OUTER_NAMESPACE: &str = "TESTENV_OUTER_NAMESPACE";
-const TEST_LIMIT: Duration = Duration::from_secs(20 * 60);
+const TEST_LIMIT: Duration = Duration::from_mins(20);
 
 /// The network of the current test.
 #[derive(Debug)]

@@ -28,11 +28,11 @@ pub(crate) fn provide(task: &Task) -> Result<()> {
         Task::Shop(Consent { yes }) => {
             interactive::downloads(*yes)?;
             interactive::servers(*yes)?;
-            interactive::tools(&[Tool::VENV, Tool::NPM], *yes)
+            interactive::tools(&[Tool::PYTHON, Tool::NODE], *yes)
         }
         Task::Dist(DistArgs { only: Some(Part::Relay), yes, .. }) => interactive::tools(&[Tool::PIP], *yes),
         Task::Dist(DistArgs { yes, .. }) => {
-            interactive::tools(&[Tool::PIP, Tool::NPM, Tool::JDK, Tool::MAVEN], *yes)
+            interactive::tools(&[Tool::PYTHON, Tool::NODE, Tool::JDK, Tool::MAVEN], *yes)
         }
         Task::Interop(InteropArgs { yes, .. })
         | Task::Compat(CompatArgs { yes, .. })

@@ -313,7 +313,7 @@ mod tests {
     #[test]
     fn a_header_of_more_than_100_levels_becomes_a_byte_array() {
         let after = entry(b"after", b"2");
-        for tag in [b'F', b'A'] {
+        for tag in *b"FA" {
             let at_limit = [with_deep_header(tag, &nested(tag, 100), &after)];
             check(&at_limit, &at_limit);
             for levels in [101, 1000] {

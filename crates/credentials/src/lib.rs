@@ -20,7 +20,7 @@ use std::path::Path;
 pub use file::read_text;
 pub use keepalive::{Keepalive, limit_unsent_bytes};
 pub use password::Password;
-pub use tls::{Roots, Trust, client_config};
+pub use tls::{Roots, Trust, client_config, crypto_provider};
 pub use unsupported::advice_for;
 
 /// What a file is for.

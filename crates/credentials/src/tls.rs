@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::ServerCertVerifier;
+use rustls::crypto::CryptoProvider;
 use rustls::sign::SingleCertAndKey;
 use rustls::{ClientConfig, RootCertStore, SupportedProtocolVersion};
 use rustls_pki_types::CertificateRevocationListDer;
@@ -34,6 +35,15 @@ pub enum Roots<'a> {
     File(&'a Path),
 }
 
+/// The cryptography of all TLS connections.
+#[expect(
+    deprecated,
+    reason = "ring has no post-quantum key exchange, but it builds quickly and for every target"
+)]
+pub fn crypto_provider() -> CryptoProvider {
+    rustls::crypto::ring::default_provider()
+}
+
 /// Builds the configuration, blocking while it reads the files. `identity` names the client certificate chain
 /// and its key.
 pub fn client_config(
@@ -57,7 +67,7 @@ pub(crate) fn build_config(
     identity: Option<(&Path, &Path)>,
     options: Options<'_>,
 ) -> Result<ClientConfig, Unusable> {
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = Arc::new(crypto_provider());
     let builder = ClientConfig::builder_with_provider(Arc::clone(&provider))
         .with_protocol_versions(options.versions)
         .expect("ring supports TLS 1.2 and 1.3")

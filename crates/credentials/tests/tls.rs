@@ -49,7 +49,7 @@ fn der(pem: &str) -> CertificateDer<'static> {
 }
 
 fn server(pem: &str, key: &KeyPair, clients: Option<&str>) -> TlsAcceptor {
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = Arc::new(postrider_credentials::crypto_provider());
     let builder = ServerConfig::builder_with_provider(provider.clone())
         .with_safe_default_protocol_versions()
         .expect("versions");
@@ -221,7 +221,7 @@ async fn a_critical_policy_extension_matters_only_if_the_certificate_is_verified
 
     // rustls refuses to load such a certificate for a server, so the server borrows the client's.
     let identity = identity.client_auth_cert_resolver.resolve(&[], &[]).expect("an identity");
-    let config = ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
+    let config = ServerConfig::builder_with_provider(Arc::new(postrider_credentials::crypto_provider()))
         .with_safe_default_protocol_versions()
         .expect("versions")
         .with_no_client_auth()

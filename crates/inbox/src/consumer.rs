@@ -70,7 +70,7 @@ use stop::Stop;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The cap on configured durations. A longer one could overflow an `Instant`.
-const LONGEST: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
+const LONGEST: Duration = Duration::from_hours(10 * 365 * 24);
 
 /// A shorter `database_timeout` could pass between two heartbeats.
 const SHORTEST_TIMEOUT: Duration = Duration::from_secs(5);
@@ -119,7 +119,7 @@ impl Settings {
             retry: Retry::default(),
             check_sequence: false,
             handle_limit: Duration::from_secs(60),
-            hold_limit: Duration::from_secs(15 * 60),
+            hold_limit: Duration::from_mins(15),
             drain_limit: Duration::from_secs(10),
         }
     }

@@ -68,8 +68,8 @@
 //! | --- | --- |
 //! | `consumer` (default) | The [`consumer`] module. Without it, the crate has no AMQP client. |
 //! | `sqlx` | For sqlx 0.8: `sqlx::emit`, and `Consumer::with_pool` with a `consumer::HandleSqlx` |
-//! | `sqlx-0_9` | For sqlx 0.9: `sqlx_0_9::emit`, and `Consumer::with_pool_0_9` with a `sqlx_0_9::HandleSqlx`. It needs Rust 1.94. |
-//! | `metrics-0_25` | The loop reports to a recorder of `metrics` 0.25, as well as to one of 0.24. |
+//! | `sqlx-0_9` | For sqlx 0.9: `sqlx_0_9::emit`, and `Consumer::with_pool_0_9` with a `sqlx_0_9::HandleSqlx`. |
+//! | `metrics-0_25` (default) | The loop reports to a recorder of `metrics` 0.25, as well as to one of 0.24. |
 //!
 //! `consumer` turns on the feature `ring` of rustls. If another dependency turns on `aws_lc_rs`, rustls cannot choose
 //! between them and panics. Call `rustls::crypto::ring::default_provider().install_default()`, or the same for the other

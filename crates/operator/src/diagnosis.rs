@@ -80,9 +80,8 @@ pub async fn doctor(
             }
             findings.extend(standby_settings(&inspection));
             findings.extend(unattended_triggers(admin, target).await?);
-            findings.extend(
-                check_other_hosts(admin, Some(target.slot()).filter(|_| source == Source::Wal), flag).await,
-            );
+            findings
+                .extend(check_other_hosts(admin, (source == Source::Wal).then(|| target.slot()), flag).await);
         }
         // The missing privilege is already among the findings.
         Err(Error::Stop(problem)) if problem.reason == Reason::Rights && !findings.is_empty() => {}

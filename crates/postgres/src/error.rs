@@ -14,7 +14,7 @@ pub enum Error {
     #[error(transparent)]
     Stop(Box<FatalProblem>),
     /// The slot is in use by another session: wait until it is free (SQLSTATE 55006).
-    #[error("use the slot: it is active for another session{}", pid.map(|p| format!(" (pid {p})")).unwrap_or_default())]
+    #[error("use the slot: it is active for another session{}", pid.map_or_default(|p| format!(" (pid {p})")))]
     Standby {
         /// The other session's walsender, if known.
         pid: Option<i32>,

@@ -1,7 +1,7 @@
 # The relay in an image without a shell. From the top of the checkout:
 #   docker build --tag postrider --file crates/postrider/dist/Dockerfile .
 
-FROM rust:1.95-bookworm AS build
+FROM rust:1.100-bookworm AS build
 WORKDIR /postrider
 COPY . .
 # Shown by `postrider --version`.

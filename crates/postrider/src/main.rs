@@ -27,7 +27,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
     // Both TLS clients use the default provider, so it must be installed before the first connection.
-    let ring = rustls::crypto::ring::default_provider().install_default();
+    let ring = postrider_credentials::crypto_provider().install_default();
     assert!(ring.is_ok(), "the provider is installed once");
 
     start(Cli::parse()).unwrap_or_else(|error| {
@@ -59,7 +59,7 @@ fn start(cli: Cli) -> anyhow::Result<ExitCode> {
 
 fn print_toml(documents: &[String], json: bool) -> anyhow::Result<()> {
     if json {
-        return output::print_json(&config::json::from_toml(documents.iter().map(String::as_str))?).map(drop);
+        return output::print_json(&config::json::from_toml(documents.iter().map(String::as_str))?);
     }
     output::print(&documents.join("\n"))
 }
@@ -111,7 +111,7 @@ async fn dispatch(command: Command, loaded: Loaded, recent: Recent) -> anyhow::R
         }
         Command::Preview(preview) => commands::preview(&loaded.config, preview).await,
         Command::Config { output, .. } if output.json => {
-            output::print_json(&config::json::effective(&loaded)?)
+            output::print_json(&config::json::effective(&loaded)?).map(|()| ExitCode::SUCCESS)
         }
         Command::Config { .. } => output::print(&config::effective(&loaded)).map(|()| ExitCode::SUCCESS),
         Command::Completions { .. } | Command::Man { .. } | Command::Sql { .. } => {

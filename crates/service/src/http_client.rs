@@ -19,8 +19,13 @@ const BODY_BYTES_MAX: usize = 16 << 20;
 ///
 /// Without `tls` it trusts no certificate. It keeps no idle connection, which could be stale at the next request.
 pub(crate) fn client(tls: Option<Arc<ClientConfig>>) -> io::Result<Client> {
-    let no_roots =
-        || ClientConfig::builder().with_root_certificates(RootCertStore::empty()).with_no_client_auth();
+    let no_roots = || {
+        ClientConfig::builder_with_provider(Arc::new(postrider_credentials::crypto_provider()))
+            .with_safe_default_protocol_versions()
+            .expect("ring supports TLS 1.2 and 1.3")
+            .with_root_certificates(RootCertStore::empty())
+            .with_no_client_auth()
+    };
     let builder = Client::builder().no_proxy().redirect(Policy::none()).pool_max_idle_per_host(0);
     builder
         .tls_backend_preconfigured(tls.map_or_else(no_roots, Arc::unwrap_or_clone))

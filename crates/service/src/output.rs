@@ -9,7 +9,6 @@ pub mod suggest;
 pub mod table;
 
 use std::io::{ErrorKind, Write};
-use std::process::ExitCode;
 
 use anyhow::Context;
 use serde::Serialize;
@@ -48,9 +47,9 @@ pub fn notice(message: &str) {
 }
 
 /// Prints one JSON document.
-pub fn print_json(document: &impl Serialize) -> anyhow::Result<ExitCode> {
+pub fn print_json(document: &impl Serialize) -> anyhow::Result<()> {
     print(&(serde_json::to_string_pretty(document)? + "\n"))?;
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
 /// A JSON array that is printed incrementally, one element per line.

@@ -9,45 +9,31 @@ use anyhow::{Context as _, Result, bail};
 
 use crate::command::run;
 use crate::lock::Lock;
-use crate::{Tool, binaries, permission};
+use crate::{Tool, binaries, cache, conda};
 
-/// Debian's interpreter comes first, because modules installed by apt are visible only to it.
-const PYTHONS: [&str; 2] = ["/usr/bin/python3", "python3"];
-const PYTHON_MODULES: [&str; 2] = ["psycopg", "pika"];
+/// The interpreter comes from conda-forge, because the servers' users cannot run one that is in a home directory.
+const PYTHON: &str = "python=3.15";
+const PYTHON_DRIVERS: [&str; 2] = ["psycopg[binary]==3.3.11", "pika==1.5.2"];
 /// A copy of the lock file from the last `npm ci`, used to detect changes.
 const INSTALLED_FROM: &str = "node_modules/.installed-from.json";
 /// The pip target directory, and a copy of the requirements from the last installation.
 const PYTHON_PACKAGES: [&str; 2] = ["python_packages", "python_packages/.installed-from.txt"];
 
-/// Finds a Python interpreter that can import psycopg and pika.
+/// Returns a Python interpreter that can import psycopg and pika.
 pub fn python() -> Result<PathBuf> {
-    permission::check_use("Python")?;
-    let import = format!("import {}", PYTHON_MODULES.join(", "));
-    let able = |python: &str| {
-        let mut command = Command::new(python);
-        command.args(["-c", &import]).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
-        command.status().is_ok_and(|status| status.success())
-    };
-    match PYTHONS.into_iter().find(|python| able(python)) {
-        Some(python) => Ok(PathBuf::from(python)),
-        None => bail!(
-            "find a python3 with the modules {}: as root on Debian or Ubuntu `cargo xtask install` installs it, \
-             elsewhere pip does",
-            PYTHON_MODULES.join(" and ")
-        ),
-    }
+    let interpreter = conda::environment(PYTHON)?.join("bin/python3");
+    let spec = format!("{PYTHON} {}", PYTHON_DRIVERS.join(" "));
+    let environment = cache::installation("postrider-python", &spec, |prefix| {
+        run(Command::new(interpreter).args(["-m", "venv"]).arg(prefix))?;
+        run(Command::new(prefix.join("bin/pip")).args(["install", "--quiet"]).args(PYTHON_DRIVERS))
+    })?;
+    Ok(environment.join("bin/python3"))
 }
 
 /// Installs `folder/requirements.txt` for the [`python`] interpreter and returns the directory to put on
 /// `PYTHONPATH`.
 pub fn python_packages(folder: &Path) -> Result<PathBuf> {
     pip_install(&python()?, folder)
-}
-
-/// Finds a Python interpreter that has pip.
-pub fn python_with_pip() -> Result<PathBuf> {
-    Tool::PIP.require()?;
-    PYTHONS.into_iter().map(PathBuf::from).find(|python| has_pip(python)).context("find a python3 with pip")
 }
 
 /// Like [`python_packages`], but for any interpreter.
@@ -79,11 +65,7 @@ pub fn pip_install(python: &Path, folder: &Path) -> Result<PathBuf> {
 
 /// Installs the npm packages locked in `folder` and returns the Node.js program.
 pub fn node(folder: &Path) -> Result<PathBuf> {
-    if !binaries::on_path("node") || !binaries::on_path("npm") {
-        bail!(
-            "find Node.js (18 or later) and npm on PATH: as root on Debian or Ubuntu `cargo xtask install` installs them"
-        );
-    }
+    Tool::NODE.require()?;
     let wanted = fs::read(folder.join("package-lock.json")).context("read the lock file of npm")?;
     let installed_from = folder.join(INSTALLED_FROM);
     let _lock = Lock::take("postrider-npm")?;
@@ -97,11 +79,8 @@ pub fn node(folder: &Path) -> Result<PathBuf> {
 /// Fetches the dependencies in `folder/pom.xml`, compiles the Java files there, and returns a command that
 /// runs `class`.
 pub fn java(folder: &Path, class: &str) -> Result<Command> {
-    let missing: Vec<_> =
-        ["java", "javac", "mvn"].into_iter().filter(|program| !binaries::on_path(program)).collect();
-    if !missing.is_empty() {
-        bail!("find {} on PATH", missing.join(", "));
-    }
+    Tool::JDK.require()?;
+    Tool::MAVEN.require()?;
     let _lock = Lock::take("postrider-java")?;
     let sources = sources(folder, "java")?;
     let built_from = folder.join("target/built-from");
@@ -144,28 +123,4 @@ fn sources(folder: &Path, extension: &str) -> Result<Vec<PathBuf>> {
 
 fn npm_ci(folder: &Path) -> Result<()> {
     run(Command::new("npm").args(["ci", "--ignore-scripts", "--no-audit", "--no-fund"]).current_dir(folder))
-}
-
-fn has_pip(python: &Path) -> bool {
-    let mut pip = Command::new(python);
-    pip.args(["-m", "pip", "--version"]).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
-    pip.status().is_ok_and(|status| status.success())
-}
-
-/// The Debian packages to install for Python and Node.js.
-pub(crate) fn missing() -> Vec<&'static str> {
-    let mut packages = Vec::new();
-    match python() {
-        Ok(python) if has_pip(&python) => {}
-        Ok(_) => packages.push("python3-pip"),
-        Err(_) => packages.extend(["python3", "python3-psycopg", "python3-pika", "python3-pip"]),
-    }
-    if !binaries::on_path("node") {
-        packages.push("nodejs");
-    }
-    // Some packages of Node.js hold npm as well.
-    if !binaries::on_path("npm") {
-        packages.push("npm");
-    }
-    packages
 }

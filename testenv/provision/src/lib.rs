@@ -43,8 +43,8 @@ pub use versions::{postgres, rabbitmq};
 pub const EXPORTER: &str = "prometheus-postgres-exporter";
 const POSTGRES_PACKAGE: &str = "postgresql";
 const RABBITMQ_PACKAGE: &str = "rabbitmq-server";
-/// The tools that the second test tier needs. [`languages`] has its own list for Python and Node.js.
-const SECOND_TIER: [Tool; 6] = [Tool::VENV, Tool::JDK, Tool::MAVEN, Tool::RUBY, Tool::PGPOOL, Tool::NETWORK];
+/// The system packages that the second test tier needs.
+const SECOND_TIER: [Tool; 3] = [Tool::RUBY, Tool::PGPOOL, Tool::NETWORK];
 
 /// Where servers come from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -124,15 +124,15 @@ fn has_docker_compose() -> bool {
     succeeds(&["compose", "version"]) && succeeds(&["info"])
 }
 
-/// Installs the missing ones of `tools` as root on Debian or Ubuntu. Elsewhere, a missing tool is an error.
+/// Installs the missing ones of `tools` as root on Debian or Ubuntu. A tool that is still missing is an error.
 pub fn tools(tools: &[Tool], agree: impl FnOnce(&[String]) -> Result<bool>) -> Result<()> {
     if apt::usable() {
-        return packages(|| tool::missing(tools), agree);
+        packages(|| tool::missing(tools), agree)?;
     }
     tools.iter().try_for_each(|tool| tool.require()).context("find a tool")
 }
 
-/// Like [`servers`], and also installs the connection poolers, libfaketime, Prometheus, Chromium and the other languages.
+/// Like [`servers`], and also installs the connection poolers, libfaketime, Prometheus, Chromium and Ruby.
 ///
 /// Without apt these tools are left out, and only the tests that need them fail.
 pub fn servers_and_languages(agree: impl FnOnce(&[String]) -> Result<bool>) -> Result<Servers> {
@@ -140,9 +140,7 @@ pub fn servers_and_languages(agree: impl FnOnce(&[String]) -> Result<bool>) -> R
         return servers(agree);
     }
     let versions = Versions::selected()?;
-    let missing = || {
-        [missing_for_servers(&versions), missing_tools(), missing_browser(), languages::missing()].concat()
-    };
+    let missing = || [missing_for_servers(&versions), missing_tools(), missing_browser()].concat();
     packages(missing, agree)?;
     available_servers()
 }

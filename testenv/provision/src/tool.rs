@@ -1,4 +1,4 @@
-//! The programs that come from system packages and that only some tests and commands need.
+//! The programs that only some tests and commands need.
 //!
 //! A test calls [`Tool::require`], which installs nothing. xtask installs the missing packages before it starts the tests.
 
@@ -8,7 +8,11 @@ use anyhow::Result;
 
 use crate::lack;
 
-/// A program, and the Debian packages that provide it.
+/// Debian's releases of these languages are too old for the libraries.
+const INSTALL_LANGUAGES: &str = "install it, for example with `micromamba create --prefix DIR --channel conda-forge \
+                                 python=3.15 nodejs=26 openjdk=25 maven=3.10`, and put DIR/bin first on PATH";
+
+/// A program, and the Debian packages that provide it, if there are any.
 #[derive(Clone, Copy, Debug)]
 pub struct Tool {
     name: &'static str,
@@ -20,9 +24,9 @@ pub struct Tool {
 impl Tool {
     /// The Java compiler.
     pub const JDK: Self =
-        Self { name: "a JDK", check: "command -v javac", packages: &["default-jdk-headless"] };
+        Self { name: "JDK 25 or later", check: "javac --release 25 --version", packages: &[] };
     /// Maven.
-    pub const MAVEN: Self = Self { name: "Maven", check: "command -v mvn", packages: &["maven"] };
+    pub const MAVEN: Self = Self { name: "Maven 3.10 or later", check: "command -v mvn", packages: &[] };
     /// The programs that configure network namespaces.
     pub const NETWORK: Self = Self {
         name: "ip and nft",
@@ -30,31 +34,36 @@ impl Tool {
         packages: &["iproute2", "nftables"],
     };
     /// npm and Node.js.
-    pub const NPM: Self = Self { name: "npm", check: "command -v npm", packages: &["nodejs", "npm"] };
+    pub const NODE: Self = Self {
+        name: "Node.js 26 or later, with npm",
+        check: "command -v npm && node -e 'process.exit(parseInt(process.versions.node) < 26 ? 1 : 0)'",
+        packages: &[],
+    };
     /// patchelf, which makes unpacked programs run in their directory.
     pub const PATCHELF: Self =
         Self { name: "patchelf", check: "command -v patchelf", packages: &["patchelf"] };
     /// Pgpool-II, where Debian installs it.
     pub const PGPOOL: Self =
         Self { name: "Pgpool-II", check: "test -x /usr/sbin/pgpool", packages: &["pgpool2"] };
-    /// pip, for any Python interpreter.
-    pub const PIP: Self = Self {
-        name: "pip",
-        check: "/usr/bin/python3 -m pip --version || python3 -m pip --version",
-        packages: &["python3-pip"],
+    /// pip, for any version of Python.
+    pub const PIP: Self = Self { name: "pip", check: "python3 -m pip --version", packages: &["python3-pip"] };
+    /// The Python that the library requires, with virtual environments.
+    pub const PYTHON: Self = Self {
+        name: "Python 3.15 or later, with venv",
+        check: "python3 -c 'import ensurepip, sys; sys.exit(sys.version_info < (3, 15))'",
+        packages: &[],
     };
     /// The system's Ruby with its PostgreSQL driver.
     pub const RUBY: Self =
         Self { name: "Ruby with pg", check: "/usr/bin/ruby -rpg -e1", packages: &["ruby", "ruby-pg"] };
-    /// Python's virtual environments.
-    pub const VENV: Self =
-        Self { name: "Python's venv", check: "python3 -c 'import ensurepip'", packages: &["python3-venv"] };
 
     /// Returns an error that names the packages if the tool is missing. This call blocks.
     pub fn require(self) -> Result<()> {
-        let what =
-            format!("{} (on Debian, run `sudo apt-get install {}`)", self.name, self.packages.join(" "));
-        lack::require(self.is_installed(), &what)
+        let advice = match self.packages {
+            [] => INSTALL_LANGUAGES.to_owned(),
+            packages => format!("on Debian, run `sudo apt-get install {}`", packages.join(" ")),
+        };
+        lack::require(self.is_installed(), &format!("{} ({advice})", self.name))
     }
 
     fn is_installed(self) -> bool {

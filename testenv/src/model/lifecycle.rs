@@ -123,7 +123,7 @@ mod tests {
             Some(State::Erased) if matches!(state, State::Unread | State::Outstanding) => {
                 "dropped".to_owned()
             }
-            after => after.map(name).unwrap_or_default(),
+            after => after.map_or_default(name),
         }));
         let replay = if state == State::Discarded { "sends a copy with `--id`" } else { "sends a copy" };
         cells.push(if state.is_replayable() { replay } else { "" }.to_owned());

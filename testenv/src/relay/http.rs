@@ -37,6 +37,7 @@ pub(super) async fn get(address: &str, path: &str) -> Result<Response> {
 pub(crate) async fn request(address: &str, what: &str, body: &str, limit: Duration) -> Result<Response> {
     let (method, path) = what.split_once(' ').context("find the method")?;
     // The default settings would read the system's certificates, and take a proxy from the environment.
+    #[expect(deprecated, reason = "the connection does not use TLS, so any provider will do")]
     let no_roots =
         ClientConfig::builder().with_root_certificates(RootCertStore::empty()).with_no_client_auth();
     let client = reqwest::Client::builder().tls_backend_preconfigured(no_roots).no_proxy();

@@ -26,7 +26,7 @@ pub const TURNS: usize = 3;
 /// The highest value of [`turns`]. Each pair of servers needs several hundred megabytes of memory.
 const MOST_TURNS: usize = 12;
 /// How long a test may wait for a [`Turn`].
-const TURN_LIMIT: Duration = Duration::from_secs(30 * 60);
+const TURN_LIMIT: Duration = Duration::from_mins(30);
 
 /// The maximum number of private pairs on this machine. It exceeds the number of cores, because tests often wait.
 pub fn turns() -> usize {

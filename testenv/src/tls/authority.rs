@@ -117,7 +117,7 @@ impl Authority {
             Validity::Long => {}
             Validity::Short => {
                 let now = UNIX_EPOCH.elapsed().context("read the clock")?;
-                params.not_after = date_time_ymd(1970, 1, 1) + now + Duration::from_secs(7 * 86_400);
+                params.not_after = date_time_ymd(1970, 1, 1) + now + Duration::from_hours(7 * 24);
             }
             Validity::Over => params.not_after = date_time_ymd(2020, 1, 1),
         }

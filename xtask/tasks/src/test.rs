@@ -3,7 +3,6 @@
 mod binaries;
 mod checks;
 mod demo;
-mod features;
 mod libtest;
 mod phases;
 mod plain;
@@ -14,6 +13,7 @@ mod report;
 mod weekly;
 mod workers;
 
+use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
@@ -62,8 +62,8 @@ pub(crate) async fn run(root: &Path, arguments: TestArgs) -> Result<ExitCode> {
     if !arguments.cargo.is_empty() {
         let mut cargo = workspace::cargo();
         cargo.args(["test", "--no-fail-fast"]).current_dir(root);
-        if !features::are_selected(&arguments.cargo) {
-            cargo.arg(features::argument(root)?);
+        if !selects_features(&arguments.cargo) {
+            cargo.arg("--all-features");
         }
         cargo.args(&arguments.cargo);
         cargo.envs(shared_pair.map(|path| (pair::SHARED, path)));
@@ -119,6 +119,12 @@ pub(crate) fn check(root: &Path) -> Result<ExitCode> {
     jobs.retain(|job| job.group == Group::Plain);
     workers::run(jobs, None, &report, run_checks);
     Ok(report.finish())
+}
+
+/// Whether the user's arguments for Cargo already select features.
+fn selects_features(arguments: &[OsString]) -> bool {
+    let flags = ["--features", "-F", "--all-features", "--no-default-features"];
+    arguments.iter().any(|argument| flags.iter().any(|flag| argument.to_string_lossy().starts_with(flag)))
 }
 
 /// In CI, a test that cannot run is a failure. `.ci/run` is recognized by its second tier, and workflows by a variable.

@@ -19,7 +19,7 @@ const CLAIMERS: usize = 4;
 /// The delay between two claims of one task.
 const PAUSE: Duration = Duration::from_millis(4);
 const ALONE: Duration = Duration::from_secs(20);
-const WINDOW: Duration = Duration::from_secs(22 * 24 * 3600);
+const WINDOW: Duration = Duration::from_hours(22 * 24);
 /// Inserts rows that are 24 to 60 days old, and therefore outside the window of 22 days.
 const FILL: &str = "
     insert into postrider.inbox (consumer, message_id, status, received_at, completed_at)

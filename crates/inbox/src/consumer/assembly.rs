@@ -39,7 +39,7 @@ use super::watchdog::heartbeats::Heartbeats;
 use crate::inbox::Inbox;
 
 /// This outlasts a weekend.
-const RETRY_FOR: Duration = Duration::from_secs(3 * 24 * 3600);
+const RETRY_FOR: Duration = Duration::from_hours(72);
 
 /// A consumer that has not started, so that its options can still be changed.
 pub(super) struct Builder {

@@ -62,8 +62,8 @@ impl Event {
         };
         let (exchange, routing_key) = route::original(exchange, routing_key, &properties);
         Self {
-            message_id: properties.message_id().as_ref().map(ToString::to_string).unwrap_or_default(),
-            event_type: properties.kind().as_ref().map(ToString::to_string).unwrap_or_default(),
+            message_id: properties.message_id().as_ref().map_or_default(ToString::to_string),
+            event_type: properties.kind().as_ref().map_or_default(ToString::to_string),
             aggregate_type: text("aggregate_type"),
             aggregate_id: text("aggregate_id"),
             aggregate_seq: number("aggregate_seq"),

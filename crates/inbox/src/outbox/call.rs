@@ -10,7 +10,7 @@ use super::event::NewEvent;
 use super::headers;
 
 /// The driver's conversion overflows for times that are not much further from 1970.
-const FURTHEST: Duration = Duration::from_secs(290_000 * 365 * 24 * 3600);
+const FURTHEST: Duration = Duration::from_hours(290_000 * 365 * 24);
 
 /// A call with named arguments. Those without a value are left out, so that they take the function's defaults and an
 /// older schema need not know them.

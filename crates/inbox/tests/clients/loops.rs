@@ -119,7 +119,7 @@ impl Subject {
             workers,
             batch_size,
             batch_wait: Duration::from_millis(10),
-            retry_for: is_released.then_some(Duration::from_secs(24 * 3600)),
+            retry_for: is_released.then_some(Duration::from_hours(24)),
             partitions: 0,
             statement_timeout: None,
             variable: None,

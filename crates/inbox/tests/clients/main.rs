@@ -10,7 +10,6 @@ mod loops;
 mod modes;
 mod neighbour;
 mod newest;
-mod oldest;
 mod packages;
 mod project;
 mod released_manual;

@@ -59,8 +59,8 @@ impl Language {
     /// Returns the toolchain's folder if it comes from conda-forge. The others must be on `PATH`.
     fn find_toolchain(self) -> Result<Option<PathBuf>> {
         match self {
-            Self::Python => Tool::VENV.require()?,
-            Self::TypeScript => Tool::NPM.require()?,
+            Self::Python => Tool::PYTHON.require()?,
+            Self::TypeScript => Tool::NODE.require()?,
             Self::Java => {
                 Tool::JDK.require()?;
                 Tool::MAVEN.require()?;
@@ -93,7 +93,7 @@ impl Example {
             .with_context(|| format!("find {heading} in {page}"))?;
         let parts: Vec<_> = rest.split("\n##").next().unwrap_or(rest).split("```").collect();
         let mut example = Self::default();
-        for pair in parts.chunks_exact(2) {
+        for pair in parts.as_chunks::<2>().0 {
             let (syntax, code) = pair[1].split_once('\n').context("read a code block")?;
             if syntax == "sh" {
                 let (build, run) = code.trim().rsplit_once('\n').unwrap_or(("", code.trim()));

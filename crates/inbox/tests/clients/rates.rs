@@ -229,8 +229,7 @@ async fn compare_retries(servers: &Pair, loops: &[Loop]) -> Result<()> {
     for &kind in loops {
         let (few, few_memory) = measure_retries(servers, kind, 1000).await?;
         let (many, many_memory) = measure_retries(servers, kind, 100_000).await?;
-        let memory =
-            few_memory.zip(many_memory).map(|(few, many)| format!("{few}, {many}")).unwrap_or_default();
+        let memory = few_memory.zip(many_memory).map_or_default(|(few, many)| format!("{few}, {many}"));
         println!("| {kind:?} | {few:.0} | {many:.0} | {memory} |");
     }
     Ok(())

@@ -135,7 +135,7 @@ pub async fn find(config: &Config, args: &Find) -> anyhow::Result<ExitCode> {
     Box::pin(consumers::follow(&admin, config, &mut events)).await;
     let is_undelivered = |event: &Event| matches!(event.state, State::Pending | State::Waiting);
     let failing = if found.is_active && events.iter().any(is_undelivered) {
-        local_relay_status(config).await.map(|status| status.failing).unwrap_or_default()
+        local_relay_status(config).await.map_or_default(|status| status.failing)
     } else {
         Vec::new()
     };

@@ -204,7 +204,7 @@ impl Counts {
 
 fn list(messages: &[Summary], json: bool) -> anyhow::Result<ExitCode> {
     if json {
-        return print_json(&messages);
+        return print_json(&messages).map(|()| ExitCode::SUCCESS);
     }
     print_table(&format::HEADER, messages.iter().map(Summary::cells))?;
     Ok(ExitCode::SUCCESS)
@@ -262,7 +262,8 @@ fn preview_discard(
 ) -> anyhow::Result<ExitCode> {
     let (marked, others): (Vec<_>, Vec<_>) = messages.iter().copied().partition(|(is_marked, _)| *is_marked);
     if messages.is_empty() {
-        Report::new(json).end()?;
+        // This prints the empty JSON array.
+        let _ = Report::new(json).end()?;
     }
     if !marked.is_empty() {
         notice(&format!(

@@ -202,6 +202,6 @@ impl Entry {
             lines.push(("header", escape(&format!("{name}: {}", serde_json::json!(value)))));
         }
         lines.extend(self.body_bytes.map(|bytes| ("body", format!("{bytes} bytes"))));
-        properties(&lines) + &self.payload.as_ref().map(Payload::lines).unwrap_or_default()
+        properties(&lines) + &self.payload.as_ref().map_or_default(Payload::lines)
     }
 }

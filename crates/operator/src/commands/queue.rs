@@ -32,7 +32,8 @@ pub async fn queue(config: &Config, Queue::Declare(args): &Queue) -> anyhow::Res
     let results =
         declarations.iter().map(|declaration| (&declaration.object, state(declaration, args.dry_run)));
     if args.output.json {
-        return print_json(&results.map(|(object, state)| to_json(object, state)).collect::<Vec<_>>());
+        return print_json(&results.map(|(object, state)| to_json(object, state)).collect::<Vec<_>>())
+            .map(|()| ExitCode::SUCCESS);
     }
     for (object, state) in results {
         print(&format!("{object}: {state}\n"))?;

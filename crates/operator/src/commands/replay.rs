@@ -338,7 +338,7 @@ pub async fn cancel_replays(config: &Config, json: bool) -> anyhow::Result<ExitC
     preflight::require_set_up(&admin).await?;
     let cancelled = queries::cancel_replay(&admin, &config.postgres.slot, None).await?;
     if json {
-        return print_json(&ResultJson { cancelled, ..ResultJson::default() });
+        return print_json(&ResultJson { cancelled, ..ResultJson::default() }).map(|()| ExitCode::SUCCESS);
     }
     print(if cancelled {
         "asked the relay to drop the unsent events of all replays\n"

@@ -122,7 +122,7 @@ async fn list(admin: &Admin, json: bool) -> anyhow::Result<ExitCode> {
     let slots = setup::slot_list(admin).await?;
     if json {
         let output: Vec<SlotJson<'_>> = slots.iter().map(SlotJson::from).collect();
-        return print_json(&output);
+        return print_json(&output).map(|()| ExitCode::SUCCESS);
     }
     let row = |slot: &Slot| {
         vec![
@@ -175,7 +175,7 @@ async fn create(config: &Config, name: &str, options: SlotOptions, json: bool) -
         marking::record_set_up(&admin, &target, Some(Skipped::Undecided)).await?;
     }
     if json {
-        return print_json(&CreateJson { slot: name, created });
+        return print_json(&CreateJson { slot: name, created }).map(|()| ExitCode::SUCCESS);
     }
     Ok(ExitCode::SUCCESS)
 }

@@ -396,7 +396,7 @@ impl Requirements {
         let conditions: Vec<&str> = self.list.iter().map(|requirement| &*requirement.is_met).collect();
         let statement = format!("select array[{}]::boolean[]", conditions.join(", "));
         let rows = admin.query(LOOK_UP, Operation::Relay, &statement, &[]).await?;
-        let results: Vec<Option<bool>> = rows.first().map(|row| row.get(0)).unwrap_or_default();
+        let results: Vec<Option<bool>> = rows.first().map_or_default(|row| row.get(0));
         let (mut problems, mut fixes) = (Vec::new(), Vec::new());
         for (Requirement { problem, fix, .. }, _) in
             self.list.into_iter().zip(results).filter(|(_, is_met)| *is_met == Some(false))

@@ -119,7 +119,7 @@ pub(super) async fn server_facts(
     let before = local_time();
     let rows = admin.query("examine the server", Operation::Relay, &statement, &[]).await?;
     let after = local_time();
-    let text: &str = rows.first().map(|row| row.get(0)).unwrap_or_default();
+    let text: &str = rows.first().map_or_default(|row| row.get(0));
     let facts: ServerFacts =
         serde_json::from_str(text).map_err(|e| Error::outage("examine the server: read its answer", e))?;
     let server_time = Duration::from_micros(u64::try_from(facts.clock_us).unwrap_or_default());

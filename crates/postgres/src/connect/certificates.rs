@@ -39,7 +39,7 @@ impl Admin {
         let identity = config.client_auth_cert_resolver.resolve(&[], &[]);
         Ok(Certificates {
             server: presented,
-            client: identity.map(|identity| identity.cert.clone()).unwrap_or_default(),
+            client: identity.map_or_default(|identity| identity.cert.clone()),
         })
     }
 }

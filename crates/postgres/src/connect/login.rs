@@ -232,7 +232,7 @@ async fn authenticate(
         Err(e) if e.code() == Some(&SqlState::INSUFFICIENT_PRIVILEGE) && server.options.is_some() => {
             let mut pinned_only = without_options.clone();
             pinned_only.options(session_settings::for_statements(server.writable));
-            let message = e.as_db_error().map(|refusal| refusal.message().to_owned()).unwrap_or_default();
+            let message = e.as_db_error().map_or_default(|refusal| refusal.message().to_owned());
             if !login_succeeds(server, &secrets, endpoint, &pinned_only).await {
                 return Err(failed(e));
             }

@@ -49,7 +49,7 @@ select jsonb_build_object(
       and c.relrowsecurity and row_security_active(c.oid)), '[]'))::text"
         );
         let rows = admin.query("examine the server", Operation::Relay, &statement, &[]).await?;
-        let text: &str = rows.first().map(|row| row.get(0)).unwrap_or_default();
+        let text: &str = rows.first().map_or_default(|row| row.get(0));
         serde_json::from_str(text).map_err(|e| Error::outage("examine the server: read its answer", e))
     }
 

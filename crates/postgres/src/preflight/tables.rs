@@ -60,7 +60,7 @@ pub struct Additions {
 
 /// The listed tables that an existing relay does not read yet.
 pub(crate) async fn unread(admin: &Admin, target: &RelayTarget) -> Result<Vec<TableName>, Error> {
-    let read = Record::read(admin, target.slot()).await?.map(|record| record.read).unwrap_or_default();
+    let read = Record::read(admin, target.slot()).await?.map_or_default(|record| record.read);
     let is_unread = |table: &&TableName| !read.is_empty() && !read.contains(&table.to_string());
     Ok(target.tables().iter().filter(is_unread).cloned().collect())
 }

@@ -85,8 +85,7 @@ async fn passed_xid(
         return Ok(DeliveredXid { xid, lsn: Lsn(u64::MAX), is_for_marking: false, is_for_own_slot });
     }
     let now = admin.query(WHAT, Operation::Relay, NOW, &[]).await?;
-    let (xid, end): (i64, String) =
-        now.first().map(|row| (row.get("xid"), row.get("lsn"))).unwrap_or_default();
+    let (xid, end): (i64, String) = now.first().map_or_default(|row| (row.get("xid"), row.get("lsn")));
     let lsn = end.parse().map_err(|error| Error::outage(WHAT, error))?;
     admin.query(WHAT, Operation::Relay, WRITE_WAL, &[]).await?;
     let deadline = Instant::now() + limit;

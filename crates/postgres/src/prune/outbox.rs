@@ -50,7 +50,7 @@ fn is_zero(number: &u64) -> bool {
 const PRUNE: &str = "prune the outbox";
 
 /// The timeout of the search, which may scan the whole table.
-const SEARCH_LIMIT: Duration = Duration::from_secs(6 * 3600);
+const SEARCH_LIMIT: Duration = Duration::from_hours(6);
 
 /// How often a long run looks again for code of other roles, which takes about as long as deleting one batch.
 const RECHECK_EVERY: Duration = Duration::from_secs(1);

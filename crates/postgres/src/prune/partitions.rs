@@ -59,7 +59,7 @@ pub(super) async fn drop_partitions(
 ) -> Result<(Vec<String>, u64), Error> {
     let (mut names, mut rows) = (Vec::new(), 0);
     let age = interval_text(retention.older_than);
-    let kept_from = retention.kept_from_us.map(|us| us.to_string()).unwrap_or_default();
+    let kept_from = retention.kept_from_us.map_or_default(|us| us.to_string());
     loop {
         let parameters = [age.as_str(), target.slot(), &kept_from];
         let found = if target.archive.is_some() {

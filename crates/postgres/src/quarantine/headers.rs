@@ -44,7 +44,7 @@ pub(super) fn write(
         };
         (&**name, scalar)
     });
-    let texts = Some((TEXTS, Scalar::Texts(texts))).filter(|_| !texts.is_empty());
+    let texts = (!texts.is_empty()).then_some((TEXTS, Scalar::Texts(texts)));
     let mut json = serde_json::Serializer::new(Vec::new());
     json.collect_map(headers.chain(bad).chain(texts)).expect("texts, booleans, integers and lists are JSON");
     String::from_utf8(json.into_inner()).expect("JSON is UTF-8")

@@ -141,7 +141,7 @@ impl Transaction<'_> {
 
     fn cannot_keep(&self, row: &NewRow, oversized: &OversizedRow, cause: &str) -> FatalProblem {
         let bytes: usize = oversized.values.iter().map(|value| value.bytes).sum();
-        let id = oversized.id.as_deref().map(|id| format!(" {id:?}")).unwrap_or_default();
+        let id = oversized.id.as_deref().map_or_default(|id| format!(" {id:?}"));
         let what = format!("the event{id} at {} has {bytes} bytes and cannot be quarantined", row.position);
         let why = format!(
             "the relay does not read a row of that size, and {cause}; nothing is lost, and a relay with a higher \

@@ -19,7 +19,7 @@ use crate::sql::target::RelayTarget;
 const WHAT: &str = "use the quarantine";
 const TABLE: &str = "postrider.quarantine";
 /// A retention period that no row has reached, so that pruning locks none.
-const CENTURY: Duration = Duration::from_secs(100 * 365 * 86_400);
+const CENTURY: Duration = Duration::from_hours(100 * 365 * 24);
 
 /// Stores and retries a failed event, then stores and finishes a waiting one. The rows belong to no relay, so this needs
 /// neither the slot nor a lock that a relay takes.

@@ -63,7 +63,7 @@ impl BackfillProgress {
 /// The name of the copy operation in error messages.
 const COPY_ROWS: &str = "copy the outbox rows";
 /// Long enough to scan a large outbox.
-const COPY_TIMEOUT: Duration = Duration::from_secs(4 * 3600);
+const COPY_TIMEOUT: Duration = Duration::from_hours(4);
 
 impl Inspection {
     /// The progress of the slot's backfill, if it has one.

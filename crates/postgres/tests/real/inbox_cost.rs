@@ -115,7 +115,7 @@ async fn the_oldest_rows_of_all_consumers_are_listed_and_pruned() -> Result<()> 
     )
     .await?;
     for failed in [false, true] {
-        let rows = Prunable { older_than: Duration::from_secs(22 * 86_400), consumer: None, failed };
+        let rows = Prunable { older_than: Duration::from_hours(22 * 24), consumer: None, failed };
         let (expected, mut reports) = (prune::inbox_prunable(&env.owner, &rows).await?, Vec::new());
         assert_eq!(prune_inbox(&env.owner, &rows, &mut |deleted| reports.push(deleted)).await?, expected);
         assert!(reports.len() > 2 && reports.last() == Some(&expected), "{reports:?}");

@@ -32,7 +32,7 @@ enum InboxCommand {
 
 /// Older than a month.
 fn old(failed: bool) -> Prunable {
-    Prunable { older_than: Duration::from_secs(30 * 86_400), consumer: None, failed }
+    Prunable { older_than: Duration::from_hours(30 * 24), consumer: None, failed }
 }
 
 impl InboxCommand {

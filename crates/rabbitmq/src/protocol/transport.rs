@@ -68,7 +68,7 @@ pub(crate) async fn finish_tls<S>(
     match timeout(limit, handshake).await {
         Ok(Ok(stream)) => Ok(stream),
         Ok(Err(error)) => {
-            let advice = advice_for(&error).map(|advice| format!("; {advice}")).unwrap_or_default();
+            let advice = advice_for(&error).map_or_default(|advice| format!("; {advice}"));
             let outage = Outage::new(OutageKind::Tls, format!("{step}: {error}{advice}"));
             Err(Symptom::of(&error).explain(outage, endpoint))
         }

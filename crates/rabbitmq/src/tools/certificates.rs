@@ -30,5 +30,5 @@ pub async fn certificates(endpoint: &Endpoint) -> Result<Certificates, Outage> {
     let ours = config.client_auth_cert_resolver.resolve(&[], &[]);
     let stream = start_tls(endpoint, config, stream).await?;
     let server = stream.get_ref().1.peer_certificates().unwrap_or_default().to_vec();
-    Ok(Certificates { server, client: ours.map(|ours| ours.cert.clone()).unwrap_or_default() })
+    Ok(Certificates { server, client: ours.map_or_default(|ours| ours.cert.clone()) })
 }

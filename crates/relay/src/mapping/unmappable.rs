@@ -74,8 +74,10 @@ impl Mapping {
         let routed = routable && self.destination.routing_key(&event, &mut routing_key).is_ok();
         StoredMessage {
             exchange: self.destination.exchange(&event).ok(),
-            routing_key: Some(row.routing_key)
-                .filter(|_| self.destination.row_overrides)
+            routing_key: self
+                .destination
+                .row_overrides
+                .then_some(row.routing_key)
                 .and_then(text)
                 .or_else(|| routed.then(|| routing_key.into())),
             message_id: message_id.map(Box::from).or_else(|| id.map(Box::from)),

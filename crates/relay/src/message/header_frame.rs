@@ -79,10 +79,10 @@ mod tests {
             &long(&table),
             &[2],
             message.priority.as_slice(),
-            &message.correlation_id().map(short).unwrap_or_default(),
-            &message.expiration_ms.map(|ms| short(&ms.to_string())).unwrap_or_default(),
+            &message.correlation_id().map_or_default(short),
+            &message.expiration_ms.map_or_default(|ms| short(&ms.to_string())),
             &if_any(message.message_id()),
-            &message.timestamp_s.map(|s| s.to_be_bytes().to_vec()).unwrap_or_default(),
+            &message.timestamp_s.map_or_default(|s| s.to_be_bytes().to_vec()),
             &if_any(message.event_type()),
             &short(APP_ID),
         ]

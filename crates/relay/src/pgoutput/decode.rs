@@ -58,7 +58,7 @@ pub(crate) struct Column<'a> {
 }
 
 /// A row's values in column order. Up to 16 columns need no allocation.
-pub(crate) type Tuple<'a> = SmallVec<[Value<'a>; 16]>;
+pub(crate) type Tuple<'a> = SmallVec<Value<'a>, 16>;
 
 /// One value of a row.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -173,7 +173,7 @@ fn fields<'a>(reader: &mut Reader<'a>) -> Result<Decoded<'a>, DecodeError> {
             let prefix = reader.name("message prefix")?;
             let length = reader.length("content length")?;
             let content = reader.bytes(length, "content")?;
-            match Some(content).filter(|_| flags & Omitted::MESSAGE_FLAG != 0).and_then(Omitted::decode) {
+            match (flags & Omitted::MESSAGE_FLAG != 0).then_some(content).and_then(Omitted::decode) {
                 Some(content) => Decoded::OmittedMessage { transactional, prefix, content },
                 None => Decoded::Message { transactional, lsn, prefix, content },
             }
@@ -362,12 +362,8 @@ mod tests {
     #[test]
     fn values_are_slices_of_the_frame() {
         let frame = b"I\0\0\0\x07N\0\x04nut\0\0\0\x02abb\0\0\0\0";
-        let new = smallvec::smallvec![
-            Value::Null,
-            Value::Unchanged,
-            Value::Text(&frame[15..17]),
-            Value::Binary(b"")
-        ];
+        let new =
+            SmallVec::from([Value::Null, Value::Unchanged, Value::Text(&frame[15..17]), Value::Binary(b"")]);
         assert_eq!(decode(frame), Ok(Decoded::Insert { relation: 7, new }));
     }
 

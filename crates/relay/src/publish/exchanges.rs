@@ -96,7 +96,7 @@ impl Exchanges {
 
     /// Forgets the message's exchange, so that it is probed again.
     pub(super) fn invalidate(&mut self, message: &Message) -> VecDeque<AggregateId> {
-        self.others.remove(&message.exchange).map(waiters).unwrap_or_default()
+        self.others.remove(&message.exchange).map_or_default(waiters)
     }
 
     /// Forgets all exchanges.

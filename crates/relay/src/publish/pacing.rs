@@ -173,7 +173,7 @@ impl Pacing {
         let line =
             self.lines.get_mut(&message.exchange).and_then(|lines| lines.remove(message.routing_key()));
         self.len -= usize::from(line.is_some());
-        line.map(|line| line.waiters).unwrap_or_default()
+        line.map_or_default(|line| line.waiters)
     }
 
     /// Ends every pause.

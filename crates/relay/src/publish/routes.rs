@@ -148,7 +148,7 @@ impl Routes {
 
     /// Removes and returns the aggregates that wait for the message's route.
     pub(super) fn take_waiters(&mut self, message: &Message) -> VecDeque<AggregateId> {
-        self.route_mut(message).map(|route| std::mem::take(&mut route.waiters)).unwrap_or_default()
+        self.route_mut(message).map_or_default(|route| std::mem::take(&mut route.waiters))
     }
 
     pub(super) fn remove_waiters(&mut self, ids: &BTreeSet<AggregateId>) {

@@ -53,7 +53,7 @@ impl EventToStore {
             scope: *scope,
             released,
             reason,
-            detail: event.failure.as_ref().map(|failure| failure.detail.clone()).unwrap_or_default(),
+            detail: event.failure.as_ref().map_or_default(|failure| failure.detail.clone()),
             attempts: if cause.is_waiting() { 0 } else { event.attempts },
             aggregate: aggregate.clone(),
             committed_us: event.committed_us,

@@ -153,7 +153,7 @@ impl Relay {
 
     /// Removes and returns the outcomes that [`Settings::tracing`](crate::Settings::tracing) has collected.
     pub fn take_traced(&mut self) -> Vec<TracedEvent> {
-        self.cx.telemetry.traced.as_mut().map(std::mem::take).unwrap_or_default()
+        self.cx.telemetry.traced.as_mut().map_or_default(std::mem::take)
     }
 }
 

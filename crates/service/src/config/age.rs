@@ -6,7 +6,7 @@ use jiff::fmt::friendly::{Designator, Spacing, SpanParser, SpanPrinter};
 use jiff::{Span, SpanRelativeTo, SpanRound, Unit};
 
 /// A century, which is well within the range of a PostgreSQL interval.
-const AGE_MAX: Duration = Duration::from_secs(100 * 365 * 86_400);
+const AGE_MAX: Duration = Duration::from_hours(100 * 365 * 24);
 
 const EXPECTED: &str = "expected a number and its unit, such as 7d, 12h, 30m or 45s";
 const NO_FIXED_LENGTH: &str = "months and years vary in length; give the number of days, such as 30d";

@@ -30,7 +30,7 @@ pub(super) fn defaults() -> Values {
 pub(super) fn apply_presets(values: &mut Values) {
     let has_message = values["message.preset"].0.as_str() != Some("none");
     for (key, presets) in preset::KEYS {
-        let chosen = values[key].0.as_str().map(str::to_owned).unwrap_or_default();
+        let chosen = values[key].0.as_str().map_or_default(str::to_owned);
         let Some(&(name, text)) = presets.iter().find(|(name, _)| *name == chosen) else { continue };
         let mut preset_values = Values::new();
         read_document(text, &|_| Origin::Preset { key, name }, &mut preset_values)

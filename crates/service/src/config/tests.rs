@@ -75,7 +75,7 @@ fn the_two_urls_alone_are_enough() {
     assert_eq!((retry.max, retry.jitter.to_string()), (Duration::from_secs(30), "0.2".to_owned()));
     assert_eq!((quarantine.scope, quarantine.unrouted), (QuarantineScope::Key, Unrouted::Key));
     assert_eq!(quarantine.burst_events, 50);
-    assert_eq!(quarantine.retention, Some(Duration::from_secs(7 * 86_400)));
+    assert_eq!(quarantine.retention, Some(Duration::from_hours(7 * 24)));
     assert_eq!((prune.older_than, prune.every), (None, Duration::from_secs(3600)));
     assert_eq!(canary.every, None);
     assert_eq!((&*http.listen, http.stalled_after), ("127.0.0.1:9465", Duration::from_secs(60)));

@@ -16,7 +16,7 @@ use crate::config::{Config, Consumer, build};
 use crate::output::table::count;
 
 /// An inbox is kept this much longer than the outbox, so that it still has every event that the next run compares.
-const INBOX_MARGIN: Duration = Duration::from_secs(2 * 86_400);
+const INBOX_MARGIN: Duration = Duration::from_hours(48);
 
 /// Reads the times before which rows are old and before which they are compared. $1 is the retention period in seconds.
 /// A daily partition is dropped whatever the due times of its rows, so there the timers that have fired since are compared too.

@@ -24,7 +24,7 @@ pub fn relay() -> Snapshot {
         bad_routes: 0,
         memory_bytes: 1300,
         oldest: Some(Duration::from_secs(83)),
-        lag: Some(Duration::from_secs(11_520)),
+        lag: Some(Duration::from_mins(192)),
         unreported_events: 6,
         reached: None,
         reported: None,

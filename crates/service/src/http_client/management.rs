@@ -198,7 +198,7 @@ mod tests {
         let folder = WorkDir::create("https", Account::current())?;
         for (name, trusted) in [("127.0.0.1", true), ("127.0.0.1", false), ("other.test", true)] {
             let identity = testenv::authority::signed_by_itself(&[name])?;
-            let config = ServerConfig::builder_with_provider(rustls::crypto::ring::default_provider().into())
+            let config = ServerConfig::builder_with_provider(postrider_credentials::crypto_provider().into())
                 .with_safe_default_protocol_versions()?
                 .with_no_client_auth()
                 .with_single_cert(

@@ -12,7 +12,7 @@ use xtask::digits::thousands;
 
 use super::env::wal_position;
 
-const LIMIT: Duration = Duration::from_secs(1800);
+const LIMIT: Duration = Duration::from_mins(30);
 
 /// The start of an insert that selects from the columns `n`, `aggregate` and `payload`.
 pub(super) const OUTBOX: &str =

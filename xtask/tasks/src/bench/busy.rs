@@ -23,7 +23,7 @@ const NAME: &str = "busy";
 /// A walsender can be replaced during a job, so its CPU time is sampled at this interval.
 const SAMPLE_EVERY: Duration = Duration::from_millis(100);
 /// Without streaming, a loaded machine can take minutes for the job with exception blocks.
-const WAIT_MAX: Duration = Duration::from_secs(900);
+const WAIT_MAX: Duration = Duration::from_mins(15);
 /// The server reports a slot's statistics with a delay.
 const STATISTICS_DELAY: Duration = Duration::from_millis(600);
 

@@ -13,7 +13,7 @@ use xtask::cli::PollerKind;
 
 use super::env::BenchEnv;
 
-const LIMIT: Duration = Duration::from_secs(1800);
+const LIMIT: Duration = Duration::from_mins(30);
 
 /// A running bare publisher or poller.
 pub(super) struct Child {

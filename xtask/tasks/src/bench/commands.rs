@@ -14,7 +14,7 @@ use xtask::digits::thousands;
 
 use super::env::{BenchEnv, EXCHANGE};
 
-const LIMIT: Duration = Duration::from_secs(1800);
+const LIMIT: Duration = Duration::from_mins(30);
 const MEMORY_MAX: u64 = 256 << 20;
 const NAME: &str = "commands";
 

@@ -122,7 +122,7 @@ async fn measure(env: &TestEnv, events: u32, target: Option<Target>) -> Result<R
     acknowledged(&sql, env.name(), &end, &relay).await?;
     let took = started.elapsed();
     let seen = match clients {
-        Some(clients) => Some(clients.end().await?).filter(|_| target == Some(Target::Relay)),
+        Some(clients) => (target == Some(Target::Relay)).then_some(clients.end().await?),
         None => None,
     };
     drop(decoy);

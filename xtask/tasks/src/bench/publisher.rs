@@ -30,7 +30,7 @@ const LANES: usize = 8;
 /// The relay's default for `rabbitmq.lanes` plus `rabbitmq.extra_lanes`.
 const LANES_MAX: usize = 32;
 const WINDOW: usize = 128;
-const LIMIT: Duration = Duration::from_secs(1800);
+const LIMIT: Duration = Duration::from_mins(30);
 const CONFIRM_LIMIT: Duration = Duration::from_secs(30);
 
 /// Loads the events, prints `ready`, publishes after reading a line from stdin, and exits when stdin closes.

@@ -126,7 +126,7 @@ pub(super) fn steady(plan: Steady, rtt_ms: u32, runs: &[steady::Run]) {
     lines("relay: insert sent → at the consumer", &|run| run.relay.sent);
     if runs.iter().all(|run| run.beside_busy.is_some()) {
         lines("beside a busy aggregate: answered → consumer", &|run| {
-            run.beside_busy.as_ref().map(|relay| relay.answered).unwrap_or_default()
+            run.beside_busy.as_ref().map_or_default(|relay| relay.answered)
         });
     }
     // The histogram's buckets are too wide for a ratio.

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
-use testenv::install::{self, languages};
+use testenv::install;
 use xtask::workspace;
 
 use super::{copy, output, run_verbose};
@@ -50,7 +50,7 @@ fn stage_clients(root: &Path, staging: &Path) -> Result<()> {
 }
 
 fn wheel(sources: &Path, out: &Path) -> Result<PathBuf> {
-    let mut pip = Command::new(languages::python_with_pip()?);
+    let mut pip = Command::new("python3");
     run_verbose(
         pip.args(["-m", "pip", "wheel", "--quiet", "--no-deps", "--wheel-dir"]).arg(out).arg(sources),
     )?;

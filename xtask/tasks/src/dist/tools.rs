@@ -12,7 +12,7 @@ use xtask::workspace;
 use crate::cargo_tool;
 
 /// Zig can link against old glibc versions, and cargo-zigbuild makes Cargo use it. Both come from `PyPI`.
-const PYTHON_PACKAGES: &str = "cargo-zigbuild==0.24.1\nziglang==0.17.1\n";
+const PYTHON_PACKAGES: &str = "cargo-zigbuild==0.25.1\nziglang==0.17.1\n";
 /// Tools from crates.io.
 const CRATES: [(&str, &str); 2] = [("cargo-deb", "3.8.0"), ("cargo-cyclonedx", "0.5.10")];
 
@@ -27,7 +27,7 @@ impl Tools {
     pub(super) fn install(folder: &Path) -> Result<Self> {
         fs::create_dir_all(folder).with_context(|| format!("create {}", folder.display()))?;
         fs::write(folder.join("requirements.txt"), PYTHON_PACKAGES).context("write the list for pip")?;
-        let python = languages::pip_install(&languages::python_with_pip()?, folder)?;
+        let python = languages::pip_install(Path::new("python3"), folder)?;
         let mut path = vec![python.join("bin")];
         for (name, version) in CRATES {
             path.extend(cargo_tool::install(name, version)?.parent().map(Path::to_owned));

@@ -8,7 +8,7 @@ use anyhow::{Context as _, Result, ensure};
 use serde_json::Value;
 use xtask::workspace;
 
-use super::{features, plain};
+use super::plain;
 
 /// The binaries whose tests all belong to the second tier.
 pub(super) const SECOND_TIER: [&str; 2] = ["clients", "extended"];
@@ -53,7 +53,7 @@ pub(super) fn build(root: &Path, targets: Targets) -> Result<Vec<TestBinary>> {
 /// Builds the targets that `arguments` select, and lists their tests.
 fn compile(root: &Path, arguments: &[&str]) -> Result<Vec<TestBinary>> {
     let mut cargo = workspace::cargo();
-    cargo.args(["test", "--workspace", &features::argument(root)?, "--no-run"]).args(arguments);
+    cargo.args(["test", "--workspace", "--all-features", "--no-run"]).args(arguments);
     cargo.arg("--message-format=json-render-diagnostics");
     let output = cargo.current_dir(root).stderr(Stdio::inherit()).output().context("start cargo")?;
     ensure!(output.status.success(), "build the tests");

@@ -74,9 +74,7 @@ impl Check {
     }
 
     async fn run(self, root: &Path, report: &Report) -> Result<()> {
-        let features = super::features::argument(root)?;
         let cargo = |arguments: &str| {
-            let arguments = arguments.replace("FEATURES", &features);
             let mut cargo = workspace::cargo();
             cargo.arg("--quiet").args(arguments.split(' ')).current_dir(root);
             cargo
@@ -95,16 +93,16 @@ impl Check {
             Self::Demo => demo::check(root),
             Self::Shop => shop::check(root, &workspace::relay_binary()?).await,
             Self::Clippy => process::run(&mut cargo(
-                "clippy --quiet --workspace FEATURES --all-targets --keep-going -- -D warnings",
+                "clippy --quiet --workspace --all-features --all-targets --keep-going -- -D warnings",
             )),
             Self::Rustdoc => {
                 let mut doc =
-                    cargo("doc --workspace FEATURES --no-deps --document-private-items --keep-going");
+                    cargo("doc --workspace --all-features --no-deps --document-private-items --keep-going");
                 process::run(doc.env("RUSTDOCFLAGS", "-D warnings"))
             }
             Self::Semver => semver::check(root),
             Self::Doctests => libtest::run_cargo_test(
-                cargo("test --profile=dev --workspace FEATURES --doc --no-fail-fast"),
+                cargo("test --profile=dev --workspace --all-features --doc --no-fail-fast"),
                 report,
             ),
             Self::Bench => bench::smoke().await,

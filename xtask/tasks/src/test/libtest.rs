@@ -25,7 +25,7 @@ const MOST_THREADS: usize = 4;
 /// The module of the client tests that mostly wait.
 const WAITING: &str = "conformance::all::";
 /// A test process that prints nothing for this long is considered hung and is killed.
-const SILENCE_LIMIT: Duration = Duration::from_secs(15 * 60);
+const SILENCE_LIMIT: Duration = Duration::from_mins(15);
 
 /// Runs the tests of `job`. If the process crashes or hangs, every test without a result counts as failed.
 pub(super) fn run_job(job: &Job<'_>, shared_pair: Option<&Path>, report: &Report) {

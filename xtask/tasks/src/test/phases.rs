@@ -50,7 +50,7 @@ impl Phases {
         };
         println!("\n  Wall time    CPU time  Phase");
         for Phase { name, wall_seconds, cpu_ticks } in self.ended.iter().chain([&total]) {
-            let cpu = cpu_ticks.map(|ticks| format!("{} s", ticks / TICKS_PER_SECOND)).unwrap_or_default();
+            let cpu = cpu_ticks.map_or_default(|ticks| format!("{} s", ticks / TICKS_PER_SECOND));
             println!("{wall_seconds:>9} s {cpu:>11}  {name}");
         }
     }

@@ -66,8 +66,6 @@ const WEEKLY: &[&str] = &[
     "inbox/clients packages::several_java_pools",
     // These tests build the manual's examples with the newest versions of their dependencies. CI uses the printed versions.
     "inbox/clients newest::",
-    // These tests run each library's own tests on the oldest runtime that it allows. CI uses the installed runtimes.
-    "inbox/clients oldest::",
     // These tests combine the test helpers and the SQL files with ORMs and migration tools. CI runs the helpers' documented
     // examples, and applies the SQL files with Alembic.
     "inbox/clients testing::helpers_work_inside",

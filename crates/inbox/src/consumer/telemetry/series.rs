@@ -9,17 +9,17 @@ pub(crate) type Labels = [(&'static str, String); 2];
 macro_rules! series {
     ($kind:ident, $describe:ident, $register:ident, $($method:ident($value:ty)),+) => {
         #[derive(Debug)]
-        pub(crate) struct $kind(metrics::$kind, #[cfg(feature = "metrics-0_25")] metrics_0_25::$kind);
+        pub(crate) struct $kind(metrics_0_24::$kind, #[cfg(feature = "metrics-0_25")] metrics::$kind);
 
         impl $kind {
             pub(crate) fn register(name: &'static str, help: &'static str, labels: &Labels) -> Self {
-                metrics::$describe!(name, help);
+                metrics_0_24::$describe!(name, help);
                 #[cfg(feature = "metrics-0_25")]
-                metrics_0_25::$describe!(name, help);
+                metrics::$describe!(name, help);
                 Self(
-                    metrics::$register!(name, labels),
+                    metrics_0_24::$register!(name, labels),
                     #[cfg(feature = "metrics-0_25")]
-                    metrics_0_25::$register!(name, labels),
+                    metrics::$register!(name, labels),
                 )
             }
 

@@ -30,7 +30,7 @@ async fn a_private_ca_is_trusted_only_on_request() -> Result<()> {
 async fn check(servers: &Pair, kind: Loop) -> Result<()> {
     let env = TestEnv::on_servers(servers, &[]).await?;
     let [database_ca, ca] = [servers.postgres.certificates(), servers.rabbitmq.certificates()]
-        .map(|files| files.map(|files| files.authority().display().to_string()).unwrap_or_default());
+        .map(|files| files.map_or_default(|files| files.authority().display().to_string()));
     let database = env.database_url().replace("127.0.0.1", "localhost");
     let database = format!("{database}?sslmode=verify-full&sslrootcert={database_ca}");
     let broker = env.queue.url().replace("amqp://", "amqps://").replace(

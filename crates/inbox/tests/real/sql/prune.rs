@@ -12,8 +12,8 @@ use tokio::task::JoinSet;
 
 use super::fixture::{InboxDatabase, deliver};
 
-const DAY: Duration = Duration::from_secs(24 * 3600);
-const WINDOW: Duration = Duration::from_secs(22 * 24 * 3600);
+const DAY: Duration = Duration::from_hours(24);
+const WINDOW: Duration = Duration::from_hours(22 * 24);
 const INSIDE: Duration = Duration::from_secs(22 * 24 * 3600 - 1);
 
 /// Inserts one completed message per half hour, from `from_days` ago until `to_days` ago.

@@ -29,7 +29,7 @@ async fn check(version: u32) -> Result<()> {
     two.extend(&sql, &fence).await?;
     two.complete(&sql, &fence, Some("sent")).await?;
     assert_eq!(two.begin(&sql, message).await?, Begun::Duplicate);
-    assert_eq!(inbox.prune(&sql, std::time::Duration::from_secs(22 * 24 * 3600), 100).await?, 0);
+    assert_eq!(inbox.prune(&sql, std::time::Duration::from_hours(22 * 24), 100).await?, 0);
     Ok(())
 }
 

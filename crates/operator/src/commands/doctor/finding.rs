@@ -91,7 +91,7 @@ impl Finding {
     }
 
     pub(super) fn number(&self) -> String {
-        self.code.map(Code::number).unwrap_or_default()
+        self.code.map_or_default(Code::number)
     }
 }
 

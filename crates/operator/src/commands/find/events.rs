@@ -82,7 +82,7 @@ pub(in crate::commands) async fn collect(
                 && is_version_of(other, row, &found.rows)
         };
         let candidates = stored.get_mut(&row.id.as_deref()).filter(|_| row.id.is_some());
-        let own: Vec<_> = candidates.map(|rows| rows.extract_if(.., is_own).collect()).unwrap_or_default();
+        let own: Vec<_> = candidates.map_or_default(|rows| rows.extract_if(.., is_own).collect());
         if let Some(own) = own.last() {
             apply_stored(&mut event, own, found.now_us);
         } else if event.is_filtered && row.proof != RowProof::Marked {
@@ -176,7 +176,7 @@ fn due_at(due_us: i64) -> String {
 
 /// Decides the state of an event that has no quarantine row.
 fn judge(event: &mut Event, row: &FoundRow, due_us: Option<i64>, now_us: i64, config: &Config) {
-    let replay = Some(format!("if a consumer lacks it: {REPLAY}")).filter(|_| event.id.is_some());
+    let replay = event.id.is_some().then(|| format!("if a consumer lacks it: {REPLAY}"));
     let is_cancelled = row.is_cancelled_before(due_us);
     let has_filter = !config.outbox.only.is_empty();
     let is_early = due_us.is_some_and(|due_us| due_us > now_us);

@@ -79,7 +79,6 @@ pub(in crate::commands) async fn look_up(config: &Config, events: &mut [Event]) 
             }
         }
         let queues = event.routes.iter().flat_map(|route| route.queues.iter().flatten());
-        event.queues =
-            Some(queues.map(|queue| queue.name.clone()).collect()).filter(|_| !event.routes.is_empty());
+        event.queues = (!event.routes.is_empty()).then(|| queues.map(|queue| queue.name.clone()).collect());
     }
 }

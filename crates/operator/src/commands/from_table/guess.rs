@@ -94,7 +94,7 @@ impl Proposal {
         partitioning: &Partitioning,
     ) {
         let columns = assign(table);
-        self.time_column = columns.occurred_at.map(|column| column.name.clone()).unwrap_or_default();
+        self.time_column = columns.occurred_at.map_or_default(|column| column.name.clone());
         let due = due_column(table);
         let properties = property_columns(table);
         let is_used = |column: &TableColumn| {

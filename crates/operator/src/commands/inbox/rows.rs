@@ -18,7 +18,7 @@ pub(super) fn show(record: &InboxRecord, payload: bool, json: bool) -> anyhow::R
         notice("the message is not deferred, so its payload is not stored");
     }
     if json {
-        return print_json(record);
+        return print_json(record).map(|()| ExitCode::SUCCESS);
     }
     print(&format_record(record))?;
     Ok(ExitCode::SUCCESS)

@@ -37,7 +37,7 @@ pub(super) async fn one(
     let Some(message) = oldest_first(admin, selection, None, 1).await?.pop() else { bail!(NOT_FOUND) };
     let Some(details) = Details::read(admin, message, payload).await? else { bail!(NOT_FOUND) };
     if json {
-        return print_json(&details);
+        return print_json(&details).map(|()| ExitCode::SUCCESS);
     }
     print(&details.text())?;
     Ok(ExitCode::SUCCESS)

@@ -207,7 +207,7 @@ pub(super) async fn report(
         notice("no relay is running; the request is stored, and holds even if you interrupt this command");
     }
     let Some(wait) = args.waiting.limit() else {
-        return if json { print_json(&output) } else { Ok(ExitCode::SUCCESS) };
+        return if json { print_json(&output).map(|()| ExitCode::SUCCESS) } else { Ok(ExitCode::SUCCESS) };
     };
     let result = async {
         let is_settled = wait_for_result(admin, request, wait).await?;
@@ -267,7 +267,7 @@ async fn wait_for_result(admin: &Admin, request: &SubmittedRequest, wait: Durati
 
 fn report_no_match(verb: OperatorAction, output: &ResultJson, json: bool) -> anyhow::Result<ExitCode> {
     if json {
-        return print_json(output);
+        return print_json(output).map(|()| ExitCode::SUCCESS);
     }
     let states = match verb {
         OperatorAction::Retry => "quarantined",

@@ -33,7 +33,9 @@ pub(super) async fn adopt(
     let driver = Driver::new(config, Policy::Adopt);
     let (step, seen) = driver.preview(admin, target).await?;
     let problem = match (step, &seen.problem) {
-        (Step::Done, _) if json => return print_json(&AdoptJson { slot, adopted: false, gap: false }),
+        (Step::Done, _) if json => {
+            return print_json(&AdoptJson { slot, adopted: false, gap: false }).map(|()| ExitCode::SUCCESS);
+        }
         (Step::Done, _) => {
             print(&format!("slot {slot}: already recorded, nothing to adopt\n"))?;
             return Ok(ExitCode::SUCCESS);

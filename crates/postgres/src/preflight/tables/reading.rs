@@ -81,7 +81,7 @@ impl Unlisted {
     pub fn polled_tables(&self, inspection: &Inspection, target: &RelayTarget) -> Vec<FollowedTable> {
         let routed = self.routes.iter().map(|route| table_name(&route.table));
         let known = target.with_tables(target.tables().iter().cloned().chain(routed).collect());
-        inspection.poller().map(|poller| poller.followed_tables(&known)).unwrap_or_default()
+        inspection.poller().map_or_default(|poller| poller.followed_tables(&known))
     }
 }
 

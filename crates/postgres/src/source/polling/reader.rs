@@ -164,7 +164,9 @@ impl Reader {
             }
         };
         let (mut types, mut omitted) = (Vec::new(), Vec::new());
-        for (index, column) in row_fields(columns.as_bytes(), &mut buffer).chunks_exact(2).enumerate() {
+        for (index, column) in
+            row_fields(columns.as_bytes(), &mut buffer).as_chunks::<2>().0.iter().enumerate()
+        {
             match column[1].and_then(|oid| str::from_utf8(oid).ok()?.parse().ok()) {
                 None | Some(0) => omitted.push(index),
                 Some(type_id) => {
@@ -243,7 +245,7 @@ mod tests {
         #[test]
         fn quoted_values_are_restored(values in prop::collection::vec(prop::option::of(r#"[a"\\,() é]{0,6}"#), 1..5)) {
             let quote = |value: &String| format!("\"{}\"", value.replace('\\', "\\\\").replace('"', "\"\""));
-            let printed: Vec<_> = values.iter().map(|value| value.as_ref().map(quote).unwrap_or_default()).collect();
+            let printed: Vec<_> = values.iter().map(|value| value.as_ref().map_or_default(quote)).collect();
             let expected: Vec<_> = values.iter().map(|value| value.as_ref().map(String::as_bytes)).collect();
             assert_eq!(row_fields(format!("({})", printed.join(",")).as_bytes(), &mut Vec::new()), expected);
         }

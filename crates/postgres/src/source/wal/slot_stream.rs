@@ -145,7 +145,7 @@ impl SlotStream {
 
     /// The tables that this session must follow by OID.
     pub fn followed_tables(&self) -> Vec<FollowedTable> {
-        self.session.coverage.as_ref().map(Coverage::followed_tables).unwrap_or_default()
+        self.session.coverage.as_ref().map_or_default(Coverage::followed_tables)
     }
 
     /// The pid of this session's walsender, which is the slot's `active_pid`.

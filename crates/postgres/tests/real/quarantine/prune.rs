@@ -13,7 +13,7 @@ use testenv::eventually;
 use super::{Fixture, at, event_scoped, row};
 use crate::support::LIMIT;
 
-const WEEK: Duration = Duration::from_secs(7 * 86_400);
+const WEEK: Duration = Duration::from_hours(7 * 24);
 
 impl Fixture {
     /// Returns the deleted rows, the deleted requests, and the position to continue from.

@@ -10,7 +10,7 @@ use testenv::{Pair, PostgresOptions, RabbitMqOptions, Turn, eventually};
 use tokio::sync::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 /// How long a test may wait for servers. The limit on running servers is shared with other test binaries.
-const TURN_LIMIT: Duration = Duration::from_secs(30 * 60);
+const TURN_LIMIT: Duration = Duration::from_mins(30);
 
 /// Servers that no test is using. They stop when this process exits.
 static IDLE: Mutex<Vec<Pair>> = Mutex::new(Vec::new());

@@ -96,7 +96,7 @@ async fn measure(database: &OldDatabase, operation: Operation) -> Result<Cost> {
             Operation::QuarantineCount => drop(view::undelivered(&admin, target.slot()).await?),
             Operation::QuarantineRetention => {
                 let mut quarantine = Quarantine::connect(&server, &target, None).await?;
-                let (mut after, keep) = (None, Duration::from_secs(7 * 86_400));
+                let (mut after, keep) = (None, Duration::from_hours(7 * 24));
                 while let TaskOutput::Pruned { next: Some(next), .. } =
                     quarantine.perform_task(&Task::Prune { after, keep }).await?.output
                 {

@@ -134,7 +134,7 @@ mod extended {
 
     #[tokio::test]
     async fn consumer_ignores_the_replayed_event() -> Result<()> {
-        testenv::install::Tool::VENV.require()?;
+        testenv::install::Tool::PYTHON.require()?;
         let (mut terminal, _scope) = Terminal::open("tutorial consumer").await?;
         terminal.save_consumer()?;
         for heading in ["Set up", "Publish an event", "Consume idempotently"] {

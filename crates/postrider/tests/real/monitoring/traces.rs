@@ -237,7 +237,7 @@ async fn spans_are_sent_over_tls_with_the_configured_root() -> Result<()> {
         key: KeyKind::P256,
     })?;
     let chain = vec![CertificateDer::from_pem_slice(identity.chain.as_bytes())?];
-    let tls = rustls::ServerConfig::builder_with_provider(rustls::crypto::ring::default_provider().into())
+    let tls = rustls::ServerConfig::builder_with_provider(postrider_credentials::crypto_provider().into())
         .with_safe_default_protocol_versions()?
         .with_no_client_auth()
         .with_single_cert(chain, PrivateKeyDer::from_pem_slice(identity.key.as_bytes())?)?;

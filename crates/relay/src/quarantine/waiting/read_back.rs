@@ -51,9 +51,7 @@ impl WaitingRows {
             return None;
         }
         let with_cursor = |unit| match unit {
-            Unit::Aggregate(key) => {
-                (unit, self.spilled.get(&key).map(|one| one.cursor()).unwrap_or_default())
-            }
+            Unit::Aggregate(key) => (unit, self.spilled.get(&key).map_or_default(|one| one.cursor())),
             Unit::Row(position) => (unit, position),
         };
         let units: Vec<_> = self.turns.take(now, READ_ROWS).into_iter().map(with_cursor).collect();

@@ -205,7 +205,7 @@ impl Table {
                     row.state == State::Discarded && row.decision == Some(id) && row.order_key() == Some(key)
                 };
                 let first = self.rows.iter().find(|(at, row)| at.commit_lsn >= slot && is_own(row));
-                (key, first.map(|(at, _)| *at).unwrap_or_default()..Position { commit_lsn: end, index: 0 })
+                (key, first.map_or_default(|(at, _)| *at)..Position { commit_lsn: end, index: 0 })
             },
         )
     }

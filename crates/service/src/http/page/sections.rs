@@ -31,7 +31,7 @@ pub(super) fn command(page: &mut Markup, line: impl Display, slot: &str) {
 /// What can be done while reading is paused.
 pub(super) fn paused(page: &mut Markup, health_state: &HealthState) {
     let spilled = health_state.waiting().unwrap_or_default().spilled;
-    let remedies = health_state.paused().map(|paused| paused.remedies(&spilled)).unwrap_or_default();
+    let remedies = health_state.paused().map_or_default(|paused| paused.remedies(&spilled));
     // The script matches elements by position, so the wrapper is always present.
     page.tag("<div>");
     if !remedies.is_empty() {

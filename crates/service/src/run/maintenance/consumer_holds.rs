@@ -10,7 +10,7 @@ use super::Context;
 
 const PAUSE: Duration = Duration::from_secs(60);
 /// Without sections of its own, the relay only reports what a job with another configuration has found.
-const LONG_PAUSE: Duration = Duration::from_secs(900);
+const LONG_PAUSE: Duration = Duration::from_mins(15);
 
 pub(super) async fn run(context: &Context, server: &Server) {
     loop {

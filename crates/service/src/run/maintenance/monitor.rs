@@ -36,7 +36,7 @@ impl Monitor {
     pub(in crate::run) fn paused(&mut self, snapshot: &Snapshot) -> Option<Paused> {
         let paused = self.pause.cause(snapshot.saturated)?.clone();
         let route = paused.exchange_of_queue().zip(paused.routing_key.as_deref());
-        let queues = route.map(|route| self.queues.queues(route)).unwrap_or_default();
+        let queues = route.map_or_default(|route| self.queues.queues(route));
         Some(Paused { queues, has_management: self.queues.is_enabled(), ..paused })
     }
 

@@ -8,7 +8,7 @@ use tokio::time::Instant;
 const RECORDS_PER_CHANGE: u64 = 16;
 
 /// Bounds the delay after few changes, or if the server does not count them.
-const INTERVAL_MAX: Duration = Duration::from_secs(24 * 3600);
+const INTERVAL_MAX: Duration = Duration::from_hours(24);
 
 /// The state of a table after its last sweep.
 #[derive(Clone, Copy, Debug)]

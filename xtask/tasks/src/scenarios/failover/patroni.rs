@@ -303,7 +303,7 @@ impl Member {
     }
 
     fn log(&self) -> String {
-        self.old_log.clone() + &self.daemon.as_ref().map(Daemon::log).unwrap_or_default()
+        self.old_log.clone() + &self.daemon.as_ref().map_or_default(Daemon::log)
     }
 
     /// Kills Patroni and then the postmaster, which runs in its own session. Backends exit with the postmaster.

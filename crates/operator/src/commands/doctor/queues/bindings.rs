@@ -22,7 +22,7 @@ pub(super) async fn check(
         }
         if !kinds.contains_key(source) {
             let exchange = api.get::<Exchange>(&["exchanges", vhost, source]).await?;
-            kinds.insert(source, exchange.map(|exchange| exchange.kind).unwrap_or_default());
+            kinds.insert(source, exchange.map_or_default(|exchange| exchange.kind));
         }
         let Some(why) = why_nothing_matches(routing_key, source, &kinds[source]) else { continue };
         let what = format!(

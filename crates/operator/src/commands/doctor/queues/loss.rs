@@ -76,8 +76,9 @@ impl Loss {
 
     pub(super) fn fix(&self, vhost: &str, queue: &str) -> String {
         match &self.source {
-            Source::Policy(policy) => policy
-                .set_command(vhost, self.fixed_policy().map(|policy| policy.definition).unwrap_or_default()),
+            Source::Policy(policy) => {
+                policy.set_command(vhost, self.fixed_policy().map_or_default(|policy| policy.definition))
+            }
             Source::OperatorPolicy(name) => command("rabbitmqctl clear_operator_policy")
                 .option("--vhost", vhost)
                 .argument(name)

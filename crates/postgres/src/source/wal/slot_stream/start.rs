@@ -39,8 +39,7 @@ impl SlotStream {
         let mut inspection = preflight::inspect(admin, target).await?;
         let server_limit = inspection.wal_sender_timeout;
         let report_every = server_limit.map_or(report_every, |limit| report_every.min(limit / 4));
-        let start =
-            Some(delivered).filter(|_| inspection.slot_position().is_some_and(|slot| slot < delivered));
+        let start = inspection.slot_position().is_some_and(|slot| slot < delivered).then_some(delivered);
         let connection = watch::Sender::new(admin.clone());
         let outboxes = followed_oids(inspection.coverage.as_ref());
         let scope = Scope::new(admin, target, inspection.coverage.as_ref(), delivered);

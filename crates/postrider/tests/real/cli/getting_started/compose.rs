@@ -151,7 +151,7 @@ mod extended {
 
     #[tokio::test]
     async fn the_tutorial_works_after_the_example_in_the_header() -> Result<()> {
-        testenv::install::Tool::VENV.require()?;
+        testenv::install::Tool::PYTHON.require()?;
         let mut terminal = Terminal::new()?;
         let servers = Servers::start(terminal.http_port.number()).await?;
 

@@ -74,7 +74,7 @@ impl StallDetector {
         let lag = inspection.wal_lsn.0.saturating_sub(position.0);
         // An idle server can pause at a page boundary in the middle of a record, which cannot be decoded yet.
         let partial_record = inspection.wal_lsn.0.is_multiple_of(WAL_PAGE_BYTES) && lag < 2 * WAL_PAGE_BYTES;
-        let standbys = Some(&inspection.standbys).filter(|_| slot.failover == Some(true));
+        let standbys = (slot.failover == Some(true)).then_some(&inspection.standbys);
         // An unavailable standby counts even without lag, because the next commit would not be sent.
         let unavailable = standbys.and_then(StandbyFacts::unavailable);
         if unavailable.is_none() && (lag == 0 || partial_record) {
