@@ -81,6 +81,9 @@ end $$";
 const DROP_FUNCTIONS: &str = "drop function if exists
   pg_temp.postrider_member, pg_temp.postrider_time, pg_temp.postrider_due, pg_temp.postrider_utf8";
 
+/// A row of this size is read whole whatever the limits are, so that it can be quarantined even if it has been deleted.
+pub const WHOLE_ROW_BYTES: usize = 64 << 20;
+
 /// An outbox table.
 #[derive(Clone, Debug)]
 pub struct Outbox {
@@ -95,8 +98,10 @@ pub struct Outbox {
     /// The names of the columns that are declared NOT NULL.
     pub(crate) not_null: Vec<String>,
     sources: Columns,
-    /// The value of `outbox.due`, if [`Self::with_due`] has set it.
+    /// The value of `outbox.due`, if [`Self::for_target`] has set it.
     pub due: String,
+    /// The limit of [`Self::bounded_bytes`].
+    pub value_bytes_max: usize,
     pub(crate) order: Evidence,
 }
 
@@ -145,7 +150,7 @@ order by b.attnum";
 pub async fn outboxes(admin: &Admin, target: &RelayTarget, sources: &Columns) -> Result<Vec<Outbox>, Error> {
     let mut outboxes = Vec::new();
     for name in target.tables() {
-        outboxes.extend(outbox(admin, name, sources).await?.map(|outbox| outbox.with_due(target)));
+        outboxes.extend(outbox(admin, name, sources).await?.map(|outbox| outbox.for_target(target)));
     }
     Ok(outboxes)
 }
@@ -178,6 +183,7 @@ pub async fn describe_outbox(
         not_null: rows.iter().filter(|row| row.get("attnotnull")).map(|row| row.get("attname")).collect(),
         sources: sources.clone(),
         due: String::new(),
+        value_bytes_max: WHOLE_ROW_BYTES,
         order: order_evidence(admin, first.get(0)).await?,
     }))
 }
@@ -217,6 +223,7 @@ impl Outbox {
             not_null: Vec::new(),
             sources: Columns::default(),
             due: String::new(),
+            value_bytes_max: WHOLE_ROW_BYTES,
             order: Evidence::default(),
         }
     }
@@ -273,9 +280,9 @@ impl Outbox {
         }
     }
 
-    /// Makes [`Self::due_time`] use the target's `outbox.due`.
-    pub(crate) fn with_due(self, target: &RelayTarget) -> Outbox {
-        Outbox { due: target.due.clone(), ..self }
+    /// Makes [`Self::due_time`] use the target's `outbox.due`, and [`Self::bounded_bytes`] its limit.
+    pub(crate) fn for_target(self, target: &RelayTarget) -> Outbox {
+        Outbox { due: target.due.clone(), value_bytes_max: target.row_bytes_max, ..self }
     }
 
     /// [`Self::inserted_us`] as a timestamp.
@@ -431,6 +438,17 @@ impl Outbox {
             Encoding::Other => format!("pg_temp.postrider_utf8({printed})"),
             _ => encoding.bytes(printed),
         })
+    }
+
+    /// Like [`Self::bytes`], but a value that the relay would not read is replaced by a zero byte and its length. No text
+    /// contains that byte. [`crate::source::backfill::frames::omitted_bytes`] recognizes the replacement.
+    pub fn bounded_bytes(&self, encoding: Encoding) -> String {
+        format!(
+            "array(select case when length(cell) > {} then decode('00', 'hex') || int4send(length(cell)) else cell end
+                   from unnest({}) cell)",
+            self.value_bytes_max,
+            self.bytes(encoding)
+        )
     }
 
     /// The payload as bytes: `bytea` unchanged, and any other type in its text form.

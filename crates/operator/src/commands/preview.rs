@@ -117,7 +117,7 @@ async fn map_rows(
             result = event.and_then(|event| describe(event, with_payload, &mut visit));
         }
     };
-    table.visit(admin, rows, map).await?;
+    table.visit(admin, rows, build::row_bytes_max(config), map).await?;
     result.map(|()| index)
 }
 

@@ -51,7 +51,7 @@ pub(crate) struct Place {
 }
 
 impl Place {
-    /// Reads the row again. If an update has moved it, it is found by its `id`, provided that no other row has that.
+    /// Reads the whole row, whatever its size. If an update has moved it, it is found by its `id`, provided that no other row has that.
     pub(crate) async fn read(
         &self,
         admin: &Admin,
@@ -63,7 +63,7 @@ impl Place {
         let in_place = format!("o.tableoid = {relation} and o.ctid = '{ctid}' and o.xmin = '{xmin}'");
         let moved = id.map(|id| outbox.has_id(&format!("{}::text", literal(id))));
         for condition in std::iter::once(in_place).chain(moved) {
-            let (columns, from) = (row_columns(admin, outbox), outbox.from());
+            let (columns, from) = (select_list(outbox, &outbox.bytes(admin.encoding())), outbox.from());
             let statement = format!("select {columns} from {from} o where {condition} limit 2");
             if let Ok([row]) = <[_; 1]>::try_from(read_rows(admin, outboxes, &statement, |row, _| row).await?)
             {
@@ -75,7 +75,7 @@ impl Place {
 }
 
 impl OutboxRow {
-    /// A row of `outbox` whose values were selected with [`Outbox::bytes`].
+    /// A row of `outbox` whose values were selected with [`Outbox::bytes`] or [`Outbox::bounded_bytes`].
     pub(super) fn of_cells(outbox: &Outbox, cells: &[Option<&[u8]>]) -> Self {
         let names: Vec<_> = outbox.names().map(str::as_bytes).collect();
         let types: Vec<_> = outbox.columns.iter().map(|column| column.type_id).collect();
@@ -289,17 +289,8 @@ pub(crate) async fn last_rows<T>(
 }
 
 /// The select list from which [`read_rows`] builds an [`OutboxRow`], for the row `o`.
-fn row_columns(admin: &Admin, outbox: &Outbox) -> String {
-    select_list(outbox, &outbox.bytes(admin.encoding()))
-}
-
-/// Like [`row_columns`], but a value above `bytes_max` is read as empty. No message can be made of such a row.
-pub(super) fn bounded_row_columns(admin: &Admin, outbox: &Outbox, bytes_max: usize) -> String {
-    let cells = format!(
-        "array(select case when length(cell) > {bytes_max} then ''::bytea else cell end from unnest({}) cell)",
-        outbox.bytes(admin.encoding())
-    );
-    select_list(outbox, &cells)
+pub(super) fn row_columns(admin: &Admin, outbox: &Outbox) -> String {
+    select_list(outbox, &outbox.bounded_bytes(admin.encoding()))
 }
 
 fn select_list(outbox: &Outbox, cells: &str) -> String {

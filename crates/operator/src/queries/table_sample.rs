@@ -6,6 +6,7 @@ use postrider_postgres::outbox_table::Outbox;
 use postrider_postgres::preflight::untrusted_code::Access;
 use postrider_postgres::quarantine::looks_like_due_time;
 use postrider_postgres::quarantine::view::SCAN_TIMEOUT;
+use postrider_postgres::source::backfill::frames;
 use postrider_postgres::sql::quote::{comma_list, quoted};
 use postrider_postgres::{Admin, Error, FatalProblem, RelayTarget, TableName, TypeClass, preflight, source};
 use postrider_relay::{Columns, Role};
@@ -93,21 +94,25 @@ pub(crate) enum Rows<'a> {
 }
 
 impl TableSample {
-    /// Passes the selected rows to `visit`, one at a time and oldest first.
+    /// Passes the selected rows to `visit`, one at a time and oldest first. A value above `bytes_max` is left out.
     pub(crate) async fn visit(
         &self,
         admin: &Admin,
         rows: Rows<'_>,
+        bytes_max: usize,
         mut visit: impl FnMut(&OutboxRow),
     ) -> Result<(), Error> {
-        self.read(admin, rows, |cells| visit(&OutboxRow::of_cells(&self.outbox, cells))).await
+        let mut bounded = self.clone();
+        bounded.outbox.value_bytes_max = bytes_max;
+        bounded.read(admin, rows, |cells| visit(&OutboxRow::of_cells(&self.outbox, cells))).await
     }
 
-    /// Keeps the oldest of the selected rows, until they fill [`CONTENT_BYTES`].
+    /// Keeps the oldest of the selected rows, until they fill [`CONTENT_BYTES`]. Oversized rows are left out.
     pub(crate) async fn keep(&mut self, admin: &Admin, rows: Rows<'_>) -> Result<(), Error> {
         let (mut kept, mut bytes) = (Vec::new(), 0);
         let keep = |cells: &[Option<&[u8]>]| {
-            if bytes < CONTENT_BYTES {
+            let is_whole = cells.iter().flatten().all(|cell| frames::omitted_bytes(cell).is_none());
+            if is_whole && bytes < CONTENT_BYTES {
                 bytes += cells.iter().flatten().map(|cell| cell.len()).sum::<usize>();
                 kept.push(cells.iter().map(|cell| cell.map(<[u8]>::to_vec)).collect());
             }
@@ -138,7 +143,7 @@ impl TableSample {
             "select {} from (
                select *, row_number() over () as postrider_age from (select * from {} o {clauses}) o
                order by postrider_age desc) o",
-            outbox.bytes(admin.encoding()),
+            outbox.bounded_bytes(admin.encoding()),
             outbox.from()
         );
         let read = async {

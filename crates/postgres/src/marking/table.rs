@@ -75,7 +75,7 @@ impl<'a> Table<'a> {
         name: &TableName,
     ) -> Result<Option<Self>, Error> {
         let Some(outbox) = source::outbox(admin, name, &target.mapping).await? else { return Ok(None) };
-        let outbox = outbox.with_due(target);
+        let outbox = outbox.for_target(target);
         let mark = Mark::find(&outbox, marking)?.with_further(&outbox, &target.further_marks)?;
         let key = TableKey::find(admin, target, &outbox).await?;
         let mut filter_inputs = outbox.clone();

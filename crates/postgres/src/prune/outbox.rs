@@ -109,7 +109,7 @@ async fn prune_table(
     let Some((facts, outbox)) = facts.zip(source::outbox(admin, table, &columns).await?) else {
         return Err(Error::Outage(format!("inspect the outbox: there is no table {table}").into()));
     };
-    let outbox = outbox.with_due(target);
+    let outbox = outbox.for_target(target);
     let old = with_due_time(&outbox, &facts, facts.old(table, retention)?);
     source::create_helper_functions(admin, PRUNE, &old).await?;
     let archive = match &target.archive {

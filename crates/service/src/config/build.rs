@@ -3,6 +3,7 @@
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::time::Duration;
 
+use postrider_postgres::outbox_table::WHOLE_ROW_BYTES;
 use postrider_postgres::preflight::tables::{Listed, Route};
 use postrider_postgres::{FatalProblem, Reason, RelayTarget, Retention, Server, TableName, Uuids};
 use postrider_rabbitmq::Endpoint;
@@ -21,9 +22,6 @@ pub fn server(config: &Config) -> Result<Server, ConfigError> {
         None => server,
     })
 }
-
-/// A row of this size is read whole whatever the limits are, so that it can be quarantined even if it has been deleted.
-const WHOLE_ROW_BYTES: usize = 64 << 20;
 
 /// Returns the slot, publication and tables that the relay reads, with the columns it requires.
 pub fn target(config: &Config) -> Result<RelayTarget, ConfigError> {
@@ -49,10 +47,15 @@ pub fn target(config: &Config) -> Result<RelayTarget, ConfigError> {
     target.uuids = uuids(config);
     target.archive.clone_from(&config.prune.archive_table);
     target.message_bytes_max = mapping.message_bytes_max;
-    // The text of a `bytea` value has twice its size.
-    let legal_row_bytes = 2 * mapping.message_bytes_max + (4 << 20);
-    target.row_bytes_max = config.limits.in_flight_bytes.max(legal_row_bytes).max(WHOLE_ROW_BYTES);
+    target.row_bytes_max = row_bytes_max(config);
     Ok(target)
+}
+
+/// The most that is read of one outbox row.
+pub fn row_bytes_max(config: &Config) -> usize {
+    // The text of a `bytea` value has twice its size.
+    let legal_row_bytes = 2 * mapping(config).message_bytes_max + (4 << 20);
+    config.limits.in_flight_bytes.max(legal_row_bytes).max(WHOLE_ROW_BYTES)
 }
 
 /// Returns the requirement that ids be UUIDs, if a preset imposes it.

@@ -26,7 +26,7 @@ pub use self::selection::Selection;
 use self::selection::{Conditions, times};
 use super::{Evidence, FoundEvents, FoundRow, Outstanding, RowProof, WHAT, outstanding};
 use crate::queries::events::{
-    OutboxRow, bounded_row_columns, read_rows, searchable_outboxes, unix_us, with_select_grants,
+    OutboxRow, read_rows, row_columns, searchable_outboxes, unix_us, with_select_grants,
 };
 use crate::queries::replay::ReplayPlan;
 
@@ -55,8 +55,6 @@ struct Table {
     key: Vec<String>,
     /// The key is the row's physical location.
     is_keyless: bool,
-    /// A relay compares before it prunes, and must not hold a row that it would not read from its source.
-    row_bytes_max: usize,
 }
 
 /// The selected rows of one table between two keys, inclusive.
@@ -142,7 +140,7 @@ impl<'a> Scan<'a> {
             let key = key(admin, target, &outbox).await?;
             let is_keyless = key.is_none();
             let key = key.unwrap_or_else(|| vec!["o.ctid".to_owned(), "o.tableoid".to_owned()]);
-            let table = Table { outbox, conditions, key, is_keyless, row_bytes_max: target.row_bytes_max };
+            let table = Table { outbox, conditions, key, is_keyless };
             pages.extend(table.pages(admin, tables.len()).await?);
             tables.push(table);
         }
@@ -416,7 +414,7 @@ impl Table {
         terms.extend((self.key.len() > 1).then(|| is_between(self.key.len())));
         let statement = format!(
             "select {}, {} as key_text, {more} from {} o where {}",
-            bounded_row_columns(admin, &self.outbox, self.row_bytes_max),
+            row_columns(admin, &self.outbox),
             self.key_text(),
             self.outbox.from(),
             terms.join(" and ")

@@ -88,7 +88,8 @@ impl Decisions {
             Self { may_revive: column.is_some_and(|row| row.get("may_update")), ..Self::default() };
         let (reads_cells, mut limits) = (routes_of.is_some(), Vec::new());
         let read = |outbox: &Outbox| {
-            let cells = if reads_cells { outbox.bytes(admin.encoding()) } else { "null::bytea[]".to_owned() };
+            let cells =
+                if reads_cells { outbox.bounded_bytes(admin.encoding()) } else { "null::bytea[]".to_owned() };
             Some(select_list(&records.of_row(outbox)?, &is_revived, &cells))
         };
         let is_unwanted = |outbox: &Outbox, index: usize, row: &Row| {

@@ -59,7 +59,7 @@ impl PlanReader {
         let locations: Vec<_> = self.page.drain(..count).collect();
         let mut rows = Vec::new();
         for outbox in &plan.outboxes {
-            let list = format!("{} as cells, {}", outbox.bytes(admin.encoding()), more(outbox));
+            let list = format!("{} as cells, {}", outbox.bounded_bytes(admin.encoding()), more(outbox));
             let keep = |at: usize, found: &Row| {
                 let RowLocation { index, table, id, .. } = locations[at].clone();
                 let row = OutboxRow { id, ..OutboxRow::of_cells(outbox, &found.get::<_, Vec<_>>("cells")) };

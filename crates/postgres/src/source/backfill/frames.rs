@@ -1,7 +1,7 @@
 //! Encodes rows read with SQL as pgoutput messages (PostgreSQL manual, "Logical Replication Message Formats").
 
 use bytes::{BufMut, BytesMut};
-use postrider_relay::Frame;
+use postrider_relay::{Frame, Omitted, ValuePlace};
 
 /// Encodes a row of `postrider.existing`, which describes either a table or one of its rows.
 pub(crate) fn of_copy(row: &tokio_postgres::Row) -> Frame {
@@ -40,9 +40,17 @@ pub fn insert(outbox: u32, cells: &[Option<&[u8]>]) -> Frame {
     let texts = cells.iter().flatten().map(|text| text.len());
     let mut message = Insert::new(outbox, cells.len(), texts.sum());
     for cell in cells {
-        message.push(|out| cell.inspect(|text| out.extend_from_slice(text)).is_some());
+        match cell.and_then(omitted_bytes) {
+            Some(bytes) => message.push_omitted(bytes),
+            None => message.push(|out| cell.inspect(|text| out.extend_from_slice(text)).is_some()),
+        }
     }
     message.finish()
+}
+
+/// The length of the value that `cell` stands for, if [`crate::outbox_table::Outbox::bounded_bytes`] has left it out.
+pub fn omitted_bytes(cell: &[u8]) -> Option<usize> {
+    Some(u32::from_be_bytes(cell.strip_prefix(&[0])?.try_into().ok()?) as usize)
 }
 
 /// An Insert message whose cells are written in place, which saves a copy of a large row.
@@ -78,6 +86,14 @@ impl Insert {
             self.out.truncate(start);
             self.out.put_u8(b'n');
         }
+        self.cells += 1;
+    }
+
+    /// Adds a cell that a command has not read. A command never stores such a row, so the value needs no hash.
+    fn push_omitted(&mut self, bytes: usize) {
+        self.out.put_u8(b'o');
+        Omitted { cell: self.cells, bytes, place: ValuePlace::Outbox { sha256: String::new() } }
+            .encode(&mut self.out);
         self.cells += 1;
     }
 

@@ -7,7 +7,7 @@ use testenv::consumer::{Message, Queue, QueueKind, Value, publish};
 use testenv::relay::Program;
 use testenv::{LIMIT, Scope, eventually};
 
-use crate::support::{BINARY, TestEnv};
+use crate::support::{BINARY, TestEnv, expect};
 
 const EVENTS: usize = 80;
 /// The AMQP client has large buffers of its own, so more messages are needed to show a difference.
@@ -52,6 +52,34 @@ mod extended {
         expect_bounded(&remapping, baseline, EVENTS, "scheduled remap --all").await?;
         let rebuilt = "select count(*)::text from postrider.quarantine where routing_key = 'new'";
         assert_eq!(env.text(rebuilt).await?, EVENTS.to_string());
+        relay.expect_drain().await
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_row_that_the_relay_does_not_read_is_not_read_by_commands() -> Result<()> {
+        let env = TestEnv::new("oversized row").await?;
+        let mut relay = env.start_relay().await?;
+        let baseline = env.admin.measure(&["doctor"], pending()).await?.usage.peak_rss_bytes;
+        let payload = format!("to_json(repeat(repeat('x', {BYTES}), 65))");
+        env.execute(&format!("select postrider.emit('order', '1', 'placed', {payload})")).await?;
+        eventually("the event to be quarantined", LIMIT, async || {
+            Ok(env.sql.query("select from postrider.quarantine", &[]).await?.pop())
+        })
+        .await?;
+        for command in [
+            "doctor",
+            "find --aggregate order/1",
+            "replay --aggregate order/1",
+            "config --from-table postrider.outbox",
+            "erase --aggregate order/1",
+        ] {
+            let measured = env.admin.measure(&command.split(' ').collect::<Vec<_>>(), pending()).await?;
+            let used = measured.usage.peak_rss_bytes.saturating_sub(baseline);
+            ensure!(used < 32 << 20, "{command} has used {} MiB", used >> 20);
+            ensure!(measured.code.is_some_and(|code| code <= 2), "{command}: {measured:?}");
+        }
+        let (printed, _) = expect(&env.admin, "preview", 1).await?;
+        ensure!(printed.contains("message_too_large"), "{printed}");
         relay.expect_drain().await
     }
 
