@@ -15,7 +15,7 @@ import (
 )
 
 func testRunner[T any](t *testing.T, database transactor[T]) *runner[T] {
-	r, err := newRunner(New(t.Name()), database, Options{Config: Config{Logger: slog.New(slog.DiscardHandler)}})
+	r, err := newRunner(New(t.Name()), database, Options{Logger: slog.New(slog.DiscardHandler)})
 	if err != nil {
 		t.Fatal(err)
 	}

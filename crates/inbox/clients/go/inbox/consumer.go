@@ -90,7 +90,7 @@ func (c *consumer[T]) prepare(ctx context.Context) error {
 
 func toDelivery(d amqp.Delivery) Delivery {
 	return Delivery{
-		Message:     Message{ID: d.MessageId, Type: d.Type, Headers: d.Headers, Body: d.Body},
+		ID: d.MessageId, Type: d.Type, Headers: d.Headers, Body: d.Body,
 		Redelivered: d.Redelivered, Exchange: d.Exchange, RoutingKey: d.RoutingKey,
 		CorrelationID: d.CorrelationId, ReplyTo: d.ReplyTo, ContentType: d.ContentType,
 		ContentEncoding: d.ContentEncoding, DeliveryMode: d.DeliveryMode, Priority: d.Priority,

@@ -94,7 +94,7 @@ func newSubject(t *testing.T, driver string) *subject {
 	limited, cancel := context.WithTimeout(ctx, 100*time.Second)
 	t.Cleanup(cancel)
 	s.process = func(handler func(execute) error) {
-		m := inbox.Delivery{Message: inbox.Message{ID: fmt.Sprint(len(s.given))}}
+		m := inbox.Delivery{ID: fmt.Sprint(len(s.given))}
 		var err error
 		if driver == "pgx" {
 			_, err = own.Process(limited, m, func(given context.Context, _ inbox.Delivery, tx pgx.Tx) error {
@@ -120,12 +120,10 @@ func TestDeadlines(t *testing.T) {
 	var running sync.WaitGroup
 	defer running.Wait()
 	start := func(name, drivers string, check func(*testing.T, *subject)) {
-		for _, driver := range strings.Fields(drivers) {
-			running.Add(1)
-			go func() {
-				defer running.Done()
+		for driver := range strings.FieldsSeq(drivers) {
+			running.Go(func() {
 				t.Run(name+"/"+driver, func(t *testing.T) { check(t, newSubject(t, driver)) })
-			}()
+			})
 		}
 	}
 	for name, afterCut := range map[string]func(execute) error{

@@ -63,7 +63,7 @@ func TestDecisions(t *testing.T) {
 func observe(t *testing.T, c decision, mode string) (seen observation) {
 	var connected int64
 	otel.SetMeterProvider(testProvider{meter: testMeter{seen: &seen, connected: &connected}})
-	options := Options{Config: Config{Attempts: 12, Logger: slog.New(testLog{slog.DiscardHandler, &seen})}}
+	options := Options{Attempts: 12, Logger: slog.New(testLog{slog.DiscardHandler, &seen})}
 	options.OnOutcome = func(_ Delivery, outcome string, _ time.Duration) {
 		seen.Outcome += outcome
 		panic("a panic of the callback must change nothing")

@@ -20,7 +20,7 @@ var quiet = inbox.Config{DatabaseURL: url, Logger: slog.New(slog.DiscardHandler)
 
 func numbered(aggregate string, seq int) inbox.Delivery {
 	headers := map[string]any{"aggregate_type": "order", "aggregate_id": aggregate, "aggregate_seq": seq}
-	return inbox.Delivery{Message: inbox.Message{ID: fmt.Sprint(aggregate, seq), Headers: headers, Body: []byte("body")}}
+	return inbox.Delivery{ID: fmt.Sprint(aggregate, seq), Headers: headers, Body: []byte("body")}
 }
 
 func succeed(context.Context, inbox.Delivery, pgx.Tx) error { return nil }

@@ -49,8 +49,7 @@ func errorType(err error) string {
 // stackOf returns the stack of a panic, or the verbose form of the first error in the tree that has one. Packages
 // that record stacks print them with %+v.
 func stackOf(err error) string {
-	var panicked *panicError
-	if errors.As(err, &panicked) {
+	if panicked, ok := errors.AsType[*panicError](err); ok {
 		return panicked.stack
 	}
 	if verbose := fmt.Sprintf("%+v", err); verbose != fmt.Sprint(err) {

@@ -37,12 +37,10 @@ func TestEventsTakeTheIDsOfTheirOwnMessage(t *testing.T) {
 	correlations := map[string]string{"m1": "r1", "m2": "", "m3": "\xff"}
 	inside.Add(len(correlations))
 	for id, correlation := range correlations {
-		finished.Add(1)
-		go func() {
-			defer finished.Done()
+		finished.Go(func() {
 			processor := must(inbox.New("causes").NewProcessorWith(inbox.Options{Config: quiet}))
 			defer processor.Close()
-			m := inbox.Delivery{Message: inbox.Message{ID: id}, CorrelationID: correlation}
+			m := inbox.Delivery{ID: id, CorrelationID: correlation}
 			must(processor.ProcessOnce(ctx, m, func(ctx context.Context, _ inbox.Delivery, tx pgx.Tx) error {
 				inside.Done()
 				inside.Wait()
@@ -51,7 +49,7 @@ func TestEventsTakeTheIDsOfTheirOwnMessage(t *testing.T) {
 				event.EventType, event.CausationID = "b", "own"
 				return errorOf(outbox.Schedule(ctx, tx, event, time.Unix(5e9, 0), ""))
 			}))
-		}()
+		})
 	}
 	finished.Wait()
 	tx := must(connect(t).Begin(ctx))

@@ -103,8 +103,7 @@ func (l *link) close() {
 
 // replyCode returns the code with which RabbitMQ has refused a request, or 0.
 func replyCode(err error) int {
-	var refusal *amqp.Error
-	if errors.As(err, &refusal) && refusal != nil {
+	if refusal, _ := errors.AsType[*amqp.Error](err); refusal != nil {
 		return refusal.Code
 	}
 	return 0

@@ -183,7 +183,7 @@ func decodeProperties(encoded []byte) (m Delivery, err error) {
 		return m, err
 	}
 	m = Delivery{
-		Message:  Message{ID: string(p.MessageID), Type: string(p.Type)},
+		ID: string(p.MessageID), Type: string(p.Type),
 		Exchange: string(p.Exchange), RoutingKey: string(p.RoutingKey), Redelivered: p.Redelivered,
 		CorrelationID: string(p.CorrelationID), ReplyTo: string(p.ReplyTo), ContentType: string(p.ContentType),
 		ContentEncoding: string(p.ContentEncoding), DeliveryMode: p.DeliveryMode, Priority: p.Priority,

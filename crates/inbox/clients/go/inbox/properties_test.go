@@ -11,13 +11,13 @@ import (
 
 func TestPropertiesSurviveStorage(t *testing.T) {
 	m := Delivery{
-		Message: Message{ID: "E-1", Type: "\xff", Headers: map[string]any{
+		ID: "E-1", Type: "\xff", Headers: map[string]any{
 			"\xfe": "\x00\xff", "bytes": []byte{0, 255}, "empty": []byte(nil), "null": nil, "time": time.Now(),
 			"numbers": []any{int8(-1), uint8(2), int16(3), uint16(4), int32(5), uint32(6), int64(math.MinInt64), 8},
 			"floats":  []any{float32(0.1), 0.1, math.Inf(-1), amqp.Decimal{Scale: 2, Value: -5}},
 			"table":   amqp.Table{"list": []any{}, "table": map[string]any{}, "yes": true},
 			"other":   time.UTC,
-		}},
+		},
 		Redelivered: true, Exchange: "e", RoutingKey: "k", CorrelationID: "c", ReplyTo: "r", ContentType: "t",
 		ContentEncoding: "z", DeliveryMode: 2, Priority: 1, Expiration: "9", Timestamp: time.Now(), UserID: "u", AppID: "a",
 	}

@@ -23,16 +23,14 @@ func (r *retries[T]) poll(ctx context.Context, handler HandlerOf[T]) {
 		busy <- struct{}{}
 		t, err := r.take(ctx)
 		if t != nil {
-			workers.Add(1)
-			go func() {
-				defer workers.Done()
+			workers.Go(func() {
 				r.retry(ctx, t, handler)
 				<-busy
 				select {
 				case settled <- struct{}{}:
 				default:
 				}
-			}()
+			})
 			continue
 		}
 		<-busy

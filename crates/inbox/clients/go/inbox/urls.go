@@ -31,13 +31,11 @@ var (
 var (
 	// These affect the target or the security of a connection, except with the listed values.
 	libpqDemands = map[string][]string{
-		"channel_binding": {"disable", "prefer"}, "gssencmode": {"disable", "prefer"}, "load_balance_hosts": {"disable"},
-		"sslcertmode": {"allow"}, "ssl_min_protocol_version": {"TLSv1.2"}, "ssl_max_protocol_version": nil,
-		"hostaddr": nil, "require_auth": nil, "requirepeer": nil, "requiressl": nil, "sslcrl": nil, "sslcrldir": nil,
+		"gssencmode": {"disable", "prefer"}, "load_balance_hosts": {"disable"},
+		"ssl_min_protocol_version": {"TLSv1.2"}, "ssl_max_protocol_version": nil,
+		"hostaddr": nil, "requirepeer": nil, "requiressl": nil, "sslcrl": nil, "sslcrldir": nil,
 	}
-	// The library does not require that version, because it needs a newer Go.
-	needsNewerPgx = []string{"channel_binding", "require_auth", "sslcertmode"}
-	libpqHints    = []string{
+	libpqHints = []string{
 		"keepalives", "keepalives_idle", "keepalives_interval", "keepalives_count", "fallback_application_name", "sslcompression",
 	}
 )
@@ -50,8 +48,7 @@ func parseDatabaseURL(text string, logger *slog.Logger) (config *pgx.ConnConfig,
 		}
 	}
 	if config, err = pgx.ParseConfig(text); err != nil {
-		var refusal *pgconn.ParseConfigError
-		if errors.As(err, &refusal) {
+		if refusal, ok := errors.AsType[*pgconn.ParseConfigError](err); ok {
 			refusal.ConnString = ""
 		}
 		return nil, errors.New(strings.TrimPrefix(err.Error(), "cannot parse ``: "))
@@ -59,21 +56,13 @@ func parseDatabaseURL(text string, logger *slog.Logger) (config *pgx.ConnConfig,
 	for name, value := range config.RuntimeParams {
 		harmless, isDemand := libpqDemands[name]
 		if isDemand && !slices.Contains(harmless, value) {
-			return nil, unsupported(name)
+			return nil, fmt.Errorf("pgx does not support this setting of %s", name)
 		}
 		if isDemand || slices.Contains(libpqHints, name) {
 			delete(config.RuntimeParams, name)
 		}
 	}
 	return config, nil
-}
-
-// unsupported explains a parameter that the application's version of pgx has not recognised.
-func unsupported(name string) error {
-	if slices.Contains(needsNewerPgx, name) {
-		return fmt.Errorf("this setting of %s needs pgx 5.12 or later: run `go get github.com/jackc/pgx/v5@latest`", name)
-	}
-	return fmt.Errorf("pgx does not support this setting of %s", name)
 }
 
 // rewriteForPgx moves the hosts to the query, because net/url refuses a socket's directory and some lists of hosts.
@@ -113,7 +102,7 @@ func rewriteForPgx(parts []string, logger *slog.Logger) (string, error) {
 		}
 		query.Set("port", strings.Join(ports, ","))
 	}
-	// The versions of pgx disagree about a plus sign and a second @, so both are avoided.
+	// pgx reads a plus sign literally and ends the credentials at the first @, so both are percent-encoded.
 	if parsed.User != nil {
 		credentials = parsed.User.String() + "@"
 	}

@@ -74,6 +74,10 @@ func TestDatabaseURLs(t *testing.T) {
 		urlCase{URL: "postgres://a@[::1]:1,db?keepalives=1", User: "a", Hosts: [][]any{{"::1", 1}, {"db", 5432}}},
 		urlCase{URL: "postgres://a@db1,db2:6432", User: "a", Hosts: [][]any{{"db1", 6432}, {"db2", 6432}}},
 		urlCase{URL: "postgres://a:s3@cret@db", User: "a", Password: "s3@cret", Hosts: [][]any{{"db", 5432}}},
+		urlCase{
+			URL: "postgres://a@db?channel_binding=require&require_auth=scram-sha-256", User: "a", Hosts: [][]any{{"db", 5432}},
+			Options: map[string]string{"channel_binding": "require", "require_auth": "scram-sha-256"},
+		},
 		urlCase{URL: "host=db user=a", User: "a", Hosts: [][]any{{"db", 5432}}},
 		urlCase{URL: "postgres://a:s3cret/@db", Refused: "percent"},
 		urlCase{URL: "postgres://db?password=s3cret&sslmode=always", Refused: "sslmode"},
@@ -94,23 +98,11 @@ func TestDatabaseURLs(t *testing.T) {
 	}
 }
 
-func TestChannelBindingIsAppliedOrAsksForANewerPgx(t *testing.T) {
-	config, err := parseDatabaseURL("postgres://db?channel_binding=require", slog.New(slog.DiscardHandler))
-	if err == nil && optionsInEffect(config)["channel_binding"] != "require" {
-		t.Error("the setting is ignored")
-	} else if err != nil && !strings.Contains(err.Error(), "go get github.com/jackc/pgx/v5") {
-		t.Errorf("the error is %v", err)
-	}
-}
-
 func optionsInEffect(config *pgx.ConnConfig) map[string]string {
 	options := map[string]string{
 		"application_name": config.RuntimeParams["application_name"], "options": config.RuntimeParams["options"],
 		"connect_timeout": fmt.Sprint(config.ConnectTimeout.Seconds()),
-	}
-	// Only newer versions of pgx have these.
-	for name, field := range map[string]string{"channel_binding": "ChannelBinding", "require_auth": "RequireAuth"} {
-		options[name] = reflect.ValueOf(config.Config).FieldByName(field).String()
+		"channel_binding": config.ChannelBinding, "require_auth": config.RequireAuth,
 	}
 	switch {
 	case config.TLSConfig == nil:

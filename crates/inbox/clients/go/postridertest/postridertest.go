@@ -143,7 +143,7 @@ func (e Event) requireFlat() error {
 
 // options turns the log off, because every error is returned.
 func options(databaseURL string) inbox.Options {
-	return inbox.Options{Config: inbox.Config{DatabaseURL: databaseURL, Logger: slog.New(slog.DiscardHandler)}}
+	return inbox.Options{DatabaseURL: databaseURL, Logger: slog.New(slog.DiscardHandler)}
 }
 
 // row is a row of postrider.emitted().

@@ -67,7 +67,7 @@ func handle(ctx context.Context, m inbox.Delivery, tx pgx.Tx) error {
 	case "crash":
 		os.Exit(1)
 	case "query":
-		for _, statement := range strings.Split(string(m.Body), "\n") {
+		for statement := range strings.SplitSeq(string(m.Body), "\n") {
 			if _, err := tx.Exec(ctx, statement); err != nil {
 				return err
 			}
