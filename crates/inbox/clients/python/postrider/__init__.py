@@ -36,7 +36,7 @@ __all__ = [
 
 if _find_spec("psycopg2") and _find_spec("django"):
     _warnings.warn(
-        "postrider has installed psycopg 3, which Django 4.2 and later use instead of psycopg2 for the whole"
+        "postrider has installed psycopg 3, which Django uses instead of psycopg2 for the whole"
         " project. Check your raw SQL against psycopg 3, then uninstall psycopg2 to remove this warning.",
         RuntimeWarning,
         stacklevel=2,

@@ -2,23 +2,20 @@
 
 import os
 from collections.abc import Callable
-from typing import Generic, TypeVar
-
-_T = TypeVar("_T")
 
 
-class PerProcess(Generic[_T]):
+class PerProcess[T]:
     """A value that each process creates for itself.
 
     It compares process ids, because servers such as uWSGI fork without calling Python's hooks. The parent's
     value is kept, because a connection that is collected may tell the server to end the parent's session.
     """
 
-    def __init__(self, create: Callable[[], _T]) -> None:
+    def __init__(self, create: Callable[[], T]) -> None:
         self._create = create
         self._values = {os.getpid(): create()}
 
-    def get(self) -> _T:
+    def get(self) -> T:
         try:
             return self._values[os.getpid()]
         except KeyError:

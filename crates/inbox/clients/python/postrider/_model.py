@@ -5,7 +5,7 @@ import re
 from asyncio import CancelledError
 from collections.abc import Callable, Mapping
 from dataclasses import KW_ONLY, dataclass, field
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 from typing import Any, Literal
 
 Outcome = Literal["process", "duplicate", "stale", "deferred"]
@@ -116,7 +116,7 @@ class RejectedError(Exception):
     def __init__(self, text: str, attempts: int = 0, first_failed_at: datetime | None = None) -> None:
         super().__init__(text)
         self.attempts = attempts
-        self.first_failed_at = first_failed_at or datetime.now(timezone.utc)
+        self.first_failed_at = first_failed_at or datetime.now(UTC)
 
 
 class MismatchError(RejectedError):
@@ -152,10 +152,9 @@ def asks_to_exit(error: BaseException) -> bool:
     """
     if isinstance(error, Exception) or type(error) is BaseException:
         return False
-    names = {kind.__name__ for kind in type(error).__mro__}
-    if "BaseExceptionGroup" in names:
-        return any(map(asks_to_exit, getattr(error, "exceptions", ())))
-    return names.isdisjoint(_ERRORS)
+    if isinstance(error, BaseExceptionGroup):
+        return any(map(asks_to_exit, error.exceptions))
+    return not any(kind.__name__ in _ERRORS for kind in type(error).__mro__)
 
 
 def is_standard_exit(error: BaseException) -> bool:

@@ -8,7 +8,7 @@ import weakref
 from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
 from contextlib import asynccontextmanager
 from datetime import timedelta
-from typing import Any, TypeVar
+from typing import Any
 
 from ._database import drivers
 from ._database.adapters import (
@@ -33,7 +33,6 @@ from ._watchdog.watch import Watch
 #: It neither commits nor rolls back.
 Handler = Callable[[Message, Any], object]
 
-_T = TypeVar("_T")
 
 #: The seconds for which `close` waits for a heartbeat. One that is still connecting cannot be interrupted.
 _HEARTBEAT_WAIT = 1
@@ -125,7 +124,7 @@ class Processor:
         return self._state.get().runner
 
     @property
-    def _runtime(self) -> "_Threads":
+    def _runtime(self) -> _Threads:
         return self._state.get().runtime
 
     @property
@@ -145,7 +144,7 @@ class Processor:
 class _State:
     """The parts of a processor that a forked process must not share."""
 
-    def __init__(self, database: Database, runtime: "_Threads", runner: Runner) -> None:
+    def __init__(self, database: Database, runtime: _Threads, runner: Runner) -> None:
         self.database = database
         self.runtime = runtime
         self.runner = runner
@@ -210,12 +209,12 @@ def _as_async(handler: Handler) -> AnyHandler:
     return call
 
 
-def _complete(coroutine: Coroutine[Any, Any, _T]) -> _T:
+def _complete[T](coroutine: Coroutine[Any, Any, T]) -> T:
     """Runs a coroutine that never suspends."""
     try:
         coroutine.send(None)
     except StopIteration as end:
-        result: _T = end.value
+        result: T = end.value
         return result
     raise AssertionError("a blocking call was suspended")
 
@@ -227,7 +226,7 @@ class _Awaitable:
         self._database = database
 
     @asynccontextmanager
-    async def transaction(self) -> AsyncIterator["_AwaitableTransaction"]:
+    async def transaction(self) -> AsyncIterator[_AwaitableTransaction]:
         with self._database.transaction() as transaction:
             yield _AwaitableTransaction(transaction)
 

@@ -67,5 +67,4 @@ def _related(error: BaseException) -> Iterator[BaseException]:
 
 
 def _members(error: BaseException) -> tuple[BaseException, ...]:
-    is_group = any(kind.__name__ == "BaseExceptionGroup" for kind in type(error).__mro__)
-    return getattr(error, "exceptions", ()) if is_group else ()
+    return error.exceptions if isinstance(error, BaseExceptionGroup) else ()

@@ -2,7 +2,7 @@
 
 import json
 from dataclasses import dataclass
-from datetime import datetime, timedelta, timezone
+from datetime import UTC, datetime, timedelta
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -83,7 +83,7 @@ def _event(row: dict[str, Any]) -> Event:
         timestamp=_timestamp(row["headers"].get("occurred_at", "")),
         app_id="postrider",
     )
-    epoch = datetime.fromtimestamp(0, timezone.utc)
+    epoch = datetime.fromtimestamp(0, UTC)
     return Event(
         UUID(row["id"]),
         row["aggregate_type"],

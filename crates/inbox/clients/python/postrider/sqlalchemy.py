@@ -166,7 +166,7 @@ class _Rollback:
 class _LentSession:
     """Keeps a session from outliving its handler, and delays `after_commit` until the real commit."""
 
-    def __init__(self, session: Session, waiting: "list[_LentSession] | None") -> None:
+    def __init__(self, session: Session, waiting: list[_LentSession] | None) -> None:
         self._session = session
         self._options = cast(Connection, session.bind).get_execution_options()
         self._waiting = waiting

@@ -280,10 +280,8 @@ class Asyncio(unittest.IsolatedAsyncioTestCase):
             raise RuntimeError("one step failed")
 
         async def handler(*_: object) -> None:
-            if sys.version_info >= (3, 11):
-                async with asyncio.TaskGroup() as group:
-                    group.create_task(fail())
-            raise asyncio.CancelledError  # Without task groups, this is the closest case.
+            async with asyncio.TaskGroup() as group:
+                group.create_task(fail())
 
         processor = aio.Processor("c", URL, Limits(attempts=2))
         self.addAsyncCleanup(processor.close)

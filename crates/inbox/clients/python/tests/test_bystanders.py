@@ -79,7 +79,7 @@ class Bystanders(Quiet):
         loop.close()
 
     def test_an_asynchronous_generator_continues(self) -> None:
-        async def serve() -> AsyncGenerator[BaseException, None]:
+        async def serve() -> AsyncGenerator[BaseException]:
             while True:
                 try:
                     refuse()
@@ -127,11 +127,11 @@ class Bystanders(Quiet):
                 self.assertEqual(subject.process(then=fail), "deferred")
                 self.assertRegex(stored_errors(subject.consumer), "^ZeroDivisionError")
 
-    def check_cleanup(self, use: Callable[[Generator[None, None, None]], object]) -> None:
+    def check_cleanup(self, use: Callable[[Generator[None]], object]) -> None:
         """The handler's own generator must have ended while its error is still alive."""
         ended: list[object] = []
 
-        def rows() -> Generator[None, None, None]:
+        def rows() -> Generator[None]:
             try:
                 yield
             finally:
@@ -155,7 +155,7 @@ class Bystanders(Quiet):
         self.check_cleanup(decorated)
 
     def test_a_wrapped_generator_that_feeds_an_unfinished_one_is_still_ended(self) -> None:
-        def chunks(items: Iterable[object]) -> Generator[None, None, None]:
+        def chunks(items: Iterable[object]) -> Generator[None]:
             for _ in items:
                 yield
 

@@ -62,7 +62,7 @@ class Handwritten:
         self.refuses_question = False
 
     @contextmanager
-    def transaction(self) -> Iterator["Handwritten"]:
+    def transaction(self) -> Iterator[Handwritten]:
         with self.connection.transaction():
             yield self
             spoil(self.connection, self.before_commit)

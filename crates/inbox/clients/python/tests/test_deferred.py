@@ -5,7 +5,7 @@ import json
 import os
 import threading
 import unittest
-from datetime import datetime, timedelta, timezone
+from datetime import UTC, datetime, timedelta
 from decimal import Decimal
 from uuid import uuid4
 
@@ -258,7 +258,7 @@ class Asyncio(Blocking):
 class Properties(unittest.TestCase):
     def test_a_message_comes_back_as_pika_delivered_it(self):
         pieces = []
-        values = ["é\0", b"\xff", True, None, -7, 2**40, Decimal("-0.050"), datetime.now(timezone.utc)]
+        values = ["é\0", b"\xff", True, None, -7, 2**40, Decimal("-0.050"), datetime.now(UTC)]
         encode_table(pieces, {"array": values, b"\xfe": {"nested": 1.5}})
         headers, _ = decode_table(b"".join(pieces), 0)
         sent = Message("E-1", b"\0", "placed", headers, True, "shop", b"\xff", "", priority=0, timestamp=1)

@@ -1,7 +1,4 @@
-"""A handler's error may pass through compiled code, whose frames have no bytecode. Needs DATABASE_URL.
-
-Only Python 3.10 makes the library read the bytecode of a frame.
-"""
+"""A handler's error may pass through compiled code, whose frames have no bytecode. Needs DATABASE_URL."""
 
 import gc
 from collections.abc import Callable, Iterator

@@ -58,7 +58,7 @@ def execute(database: Any, query: str) -> None:
         cursor.execute(query)
 
 
-def with_cursor(database: Any, query: str) -> Generator[None, None, None]:
+def with_cursor(database: Any, query: str) -> Generator[None]:
     with database.cursor() as cursor:
         try:
             yield
@@ -66,14 +66,14 @@ def with_cursor(database: Any, query: str) -> Generator[None, None, None]:
             cursor.execute(query)
 
 
-def without_cursor(database: Any, query: str) -> Generator[None, None, None]:
+def without_cursor(database: Any, query: str) -> Generator[None]:
     try:
         yield
     finally:
         execute(database, query)
 
 
-def in_atomic(database: Any, query: str) -> Generator[None, None, None]:
+def in_atomic(database: Any, query: str) -> Generator[None]:
     with transaction.atomic(database.alias):
         execute(database, query)
         yield
@@ -131,7 +131,7 @@ class Generators(Quiet):
         self.check(fail)
 
     def test_a_cleanup_that_the_application_keeps(self) -> None:
-        kept: list[Generator[None, None, None]] = []
+        kept: list[Generator[None]] = []
 
         def fail(database: Any, query: str) -> None:
             kept.append(with_cursor(database, query))

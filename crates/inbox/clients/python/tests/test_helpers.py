@@ -4,7 +4,7 @@ import asyncio
 import inspect
 import os
 import unittest
-from datetime import datetime, timedelta, timezone
+from datetime import UTC, datetime, timedelta
 from decimal import Decimal
 from uuid import uuid4
 
@@ -73,7 +73,7 @@ class Blocking(unittest.IsolatedAsyncioTestCase):
         self.assertEqual(await self.sql("select id from postrider.outbox where aggregate_id = %s", key), [])
 
     async def test_emit_takes_a_due_time_and_can_be_cancelled(self) -> None:
-        due_at = datetime(2100, 1, 1, tzinfo=timezone.utc)
+        due_at = datetime(2100, 1, 1, tzinfo=UTC)
         await self.sql("begin")
         event = await result(self.api.emit(self.db, "order", 42, "reminder", {}, due_at=due_at))
         await self.sql("commit")
@@ -84,7 +84,7 @@ class Blocking(unittest.IsolatedAsyncioTestCase):
         self.assertIsNotNone((await self.sql("select pg_current_xact_id_if_assigned() as id"))[0]["id"])
 
     async def test_a_timer_is_replaced_and_cancelled_by_name(self) -> None:
-        due_at = datetime(2100, 1, 1, tzinfo=timezone.utc)
+        due_at = datetime(2100, 1, 1, tzinfo=UTC)
         await self.sql("begin")
         first = await result(self.api.schedule(self.db, "cart", 42, "idle", {}, due_at))
         second = await result(self.api.schedule(self.db, "cart", 42, "other", {}, due_at, name="idle"))
@@ -94,7 +94,7 @@ class Blocking(unittest.IsolatedAsyncioTestCase):
         self.assertEqual(await self.sql(query), [{"id": first}, {"id": second}])
 
     async def test_common_values_are_encoded_without_loss(self):
-        key, moment = uuid4(), datetime(2030, 1, 2, 3, 4, tzinfo=timezone.utc)
+        key, moment = uuid4(), datetime(2030, 1, 2, 3, 4, tzinfo=UTC)
         await self.sql("begin")
         payload = [Decimal("0.12345678901234567890"), key, moment, moment.date()]
         event = await result(self.api.emit(self.db, "order", key, "placed", payload, headers={"key": key}))

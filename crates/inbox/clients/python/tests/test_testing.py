@@ -2,7 +2,7 @@
 
 import os
 import unittest
-from datetime import datetime, timedelta, timezone
+from datetime import UTC, datetime, timedelta
 
 import psycopg
 from sqlalchemy import create_engine, make_url, text
@@ -16,7 +16,7 @@ from postrider import aio, testing
 from postrider.aio import testing as aio_testing
 
 URL = os.environ["DATABASE_URL"]
-DUE = datetime.now(timezone.utc) + timedelta(hours=1)
+DUE = datetime.now(UTC) + timedelta(hours=1)
 
 
 class Blocking(unittest.IsolatedAsyncioTestCase):

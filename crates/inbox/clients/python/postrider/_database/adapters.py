@@ -11,7 +11,7 @@ from contextlib import (
 )
 from importlib import import_module
 from inspect import getattr_static
-from typing import Any, Protocol, TypeVar, runtime_checkable
+from typing import Any, Protocol, runtime_checkable
 
 import psycopg
 from psycopg import AsyncConnection, ClientCursor, Connection, Cursor
@@ -62,11 +62,10 @@ class AsyncDatabase(Protocol):
     def transaction(self) -> AbstractAsyncContextManager[AsyncTransaction]: ...
 
 
-_Method = TypeVar("_Method")
 _library_cleanups: list[object] = []
 
 
-def library_cleanup(for_handler: _Method) -> _Method:
+def library_cleanup[Method](for_handler: Method) -> Method:
     """Registers one of the library's implementations of `for_handler`."""
     _library_cleanups.append(for_handler)
     return for_handler

@@ -28,7 +28,7 @@ _SAVEPOINTS = (SavepointClause, ReleaseSavepointClause, RollbackToSavepointClaus
 _HAS_WRITTEN = on_primary("select pg_current_xact_id_if_assigned() is not null")
 
 #: The guard of the running handler. The handler's tasks inherit it, and other threads and requests do not.
-_running: ContextVar["Guard | None"] = ContextVar("postrider_sqlalchemy_guard", default=None)
+_running: ContextVar[Guard | None] = ContextVar("postrider_sqlalchemy_guard", default=None)
 
 
 class Guard:
@@ -46,7 +46,7 @@ class Guard:
     def watching(self) -> Iterator[None]:
         """Surrounds the handler. It raises even if the handler has caught a refusal."""
         session = self._session
-        closers = {name: getattr(session, name) for name in ("close", "reset") if hasattr(session, name)}
+        closers = {"close": session.close, "reset": session.reset}
         vars(session).update({name: partial(self._close, close) for name, close in closers.items()})
         event.listen(self._connection, "before_cursor_execute", self._note_statement, named=True)
         self._is_watching, token = True, _running.set(self)

@@ -51,7 +51,7 @@ def _parse(url: str) -> dict[str, Any] | None:
     """libpq's own error quotes the URL."""
     try:
         return conninfo_to_dict(url)
-    except (psycopg.ProgrammingError, UnicodeError):
+    except psycopg.ProgrammingError, UnicodeError:
         return None
 
 

@@ -1,6 +1,6 @@
 """What a consumer writes about an attempt outside the handler's transaction."""
 
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 
 from .._database import errors, sql
 from .._model import Inbox, is_text
@@ -24,7 +24,7 @@ class Notes:
             case ["alone", *_]:
                 return Result("suspect")
             case ["exhausted", attempts, since, text]:
-                first_failed_at = datetime.fromtimestamp(int(since), timezone.utc)
+                first_failed_at = datetime.fromtimestamp(int(since), UTC)
                 return Result("crashed", text, None, int(attempts), first_failed_at)
             case ["start", *_]:
                 job.noted = True

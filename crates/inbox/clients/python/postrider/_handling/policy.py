@@ -33,7 +33,7 @@ class Step(NamedTuple):
     #: What the application is told now.
     outcome: str | None = None
 
-    def repeat(self, pause: float, problem: Problem | None = None) -> "Step":
+    def repeat(self, pause: float, problem: Problem | None = None) -> Step:
         return Step(self.action, self.cause, self.reason, pause, problem)
 
 

@@ -101,7 +101,7 @@ class Retries:
                     await self._runtime.sleep(pause)
                 elif await self._runner.gate.enter(holder, job.alone):
                     await self._runner.advance([job], handler)
-        except (asyncio.CancelledError, KeyboardInterrupt):
+        except asyncio.CancelledError, KeyboardInterrupt:
             await self._runtime.clean_up(self._runner.abandon([job]))
             raise
         if not job.done:

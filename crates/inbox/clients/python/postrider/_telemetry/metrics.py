@@ -37,7 +37,7 @@ _GAUGES = {
 _BUCKETS = [0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30, 60]
 
 _lock = PerProcess(threading.Lock)
-_series: dict[tuple[str, str], "Metrics"] = {}
+_series: dict[tuple[str, str], Metrics] = {}
 
 
 class Metrics:

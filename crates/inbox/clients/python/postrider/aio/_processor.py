@@ -5,7 +5,7 @@ import time
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
 from datetime import timedelta
-from typing import Any, TypeVar
+from typing import Any
 
 from .._database.adapters import AsyncDatabase, require_database
 from .._forks import PerProcess
@@ -21,8 +21,6 @@ from ._database import Pool
 #: Writes through its second argument, which is a psycopg connection unless a `Database` supplies another.
 #: It neither commits nor rolls back.
 Handler = Callable[[Message, Any], Awaitable[object]]
-
-_T = TypeVar("_T")
 
 
 class Processor:
@@ -110,7 +108,7 @@ class Processor:
         return self._state.get().runner
 
     @property
-    def _runtime(self) -> "_Tasks":
+    def _runtime(self) -> _Tasks:
         return self._state.get().runtime
 
     @property
@@ -121,7 +119,7 @@ class Processor:
         if not self._runner.startup.has_looked:
             await self._in_task(self._runner.warn_of_stranded())
 
-    async def _in_task(self, work: Coroutine[Any, Any, _T]) -> _T:
+    async def _in_task[T](self, work: Coroutine[Any, Any, T]) -> T:
         """Runs attempts in a task of their own, so that they can tell the caller's cancellation."""
         task = asyncio.create_task(work)
         try:
@@ -154,7 +152,7 @@ class Processor:
 class _State:
     """The parts of a processor that a forked process must not share."""
 
-    def __init__(self, database: AsyncDatabase, runtime: "_Tasks", runner: Runner) -> None:
+    def __init__(self, database: AsyncDatabase, runtime: _Tasks, runner: Runner) -> None:
         self.database = database
         self.runtime = runtime
         self.runner = runner
@@ -167,8 +165,8 @@ class _Tasks(Runtime):
 
     def __init__(self) -> None:
         self.background: set[asyncio.Task[None]] = set()
-        #: How many callers are cancelling their attempts. `Task.cancelling` cannot tell, because on Python
-        #: 3.11 it stays set after a failure in a handler's `TaskGroup`.
+        #: How many callers are cancelling their attempts. `Task.cancelling` cannot tell, because it also
+        #: counts the cancellations by the watchdog and by a handler.
         self.cancellations = 0
 
     def is_stopping(self) -> bool:
