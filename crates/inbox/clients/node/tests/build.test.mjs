@@ -6,9 +6,8 @@ import { mkdirSync, mkdtempSync, readFileSync, rmSync, writeFileSync } from 'nod
 import { tmpdir } from 'node:os';
 import { join } from 'node:path';
 import { test } from 'node:test';
-import { fileURLToPath } from 'node:url';
 
-const script = fileURLToPath(new URL('../copy-sql.mjs', import.meta.url));
+const script = join(import.meta.dirname, '../copy-sql.mjs');
 
 test('the build follows a link that Git has written as a file, or names the cause', (t) => {
   const root = mkdtempSync(join(tmpdir(), 'postrider-'));

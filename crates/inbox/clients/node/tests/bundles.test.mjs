@@ -6,9 +6,8 @@ import { cpSync, mkdtempSync, readFileSync, rmSync, writeFileSync } from 'node:f
 import { tmpdir } from 'node:os';
 import { join } from 'node:path';
 import { test } from 'node:test';
-import { fileURLToPath } from 'node:url';
 
-const root = fileURLToPath(new URL('..', import.meta.url));
+const root = join(import.meta.dirname, '..');
 const manifest = (/** @type {string} */ folder) =>
   JSON.parse(readFileSync(join(root, folder, 'package.json')));
 const lowest = Object.entries(manifest('.').dependencies).map(([name, range]) => [name, range.slice(1)]);

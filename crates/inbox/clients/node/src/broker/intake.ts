@@ -110,7 +110,7 @@ export class Intake<T> {
   /** Rejects at a shutdown. */
   private async subscribeForEver(): Promise<void> {
     const { signal } = this.options;
-    for (let hasResigned = false; ; ) {
+    for (let hasResigned = false; ;) {
       let problem: 'database' | 'broker' = 'database';
       try {
         // Only leaving shows whether the queue has another consumer.
