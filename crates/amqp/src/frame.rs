@@ -19,11 +19,20 @@ const BYTE_ARRAY: u8 = b'x';
 /// The frame size limit before negotiation.
 const FRAME_MIN: usize = 4096;
 
+/// What becomes of a zero byte in a short string. lapin can receive such a string, but cannot send it.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ZeroBytes {
+    Keep,
+    /// Treats them like invalid UTF-8.
+    Replace,
+}
+
 /// Incrementally rewrites the incoming frames of one connection.
 pub(crate) struct FrameFilter {
     /// The frame size that the client requests; `None` accepts the broker's.
     requested_max: Option<u32>,
     frame_max: usize,
+    zero_bytes: ZeroBytes,
     /// The bytes received so far of a frame that must be inspected whole.
     partial: Vec<u8>,
     /// The remaining bytes of a frame that is passed through.
@@ -35,11 +44,12 @@ pub(crate) struct FrameFilter {
 }
 
 impl FrameFilter {
-    pub(crate) fn new(requested_max: Option<u32>) -> Self {
+    pub(crate) fn new(requested_max: Option<u32>, zero_bytes: ZeroBytes) -> Self {
         let (partial, routes) = (Vec::new(), HashMap::new());
         Self {
             requested_max,
             frame_max: FRAME_MIN,
+            zero_bytes,
             partial,
             passing: 0,
             routes,
@@ -95,7 +105,7 @@ impl FrameFilter {
                 Some(Method::Content(short_strings)) => {
                     // Discard the entry of an earlier message whose header never arrived.
                     self.routes.remove(&channel);
-                    let invalid = replace_invalid(&mut self.partial[payload], short_strings);
+                    let invalid = replace_invalid(&mut self.partial[payload], short_strings, self.zero_bytes);
                     if !invalid.is_empty() {
                         self.routes.insert(channel, invalid);
                     }
@@ -107,7 +117,7 @@ impl FrameFilter {
         let mut invalid = self.routes.remove(&channel).unwrap_or_default();
         let payload = &mut self.partial[payload];
         let Some(found) = inspect(payload) else { return };
-        invalid.splice(0..0, replace_invalid(payload, found.short_strings));
+        invalid.splice(0..0, replace_invalid(payload, found.short_strings, self.zero_bytes));
         for name in &found.deep_headers {
             payload[name.end] = BYTE_ARRAY;
         }
@@ -165,14 +175,19 @@ fn parse_method(payload: &[u8]) -> Option<Method> {
 fn replace_invalid(
     payload: &mut [u8],
     short_strings: Vec<(&'static str, Range<usize>)>,
+    zero_bytes: ZeroBytes,
 ) -> Vec<InvalidString> {
     let mut invalid = Vec::new();
     for (name, position) in short_strings {
         let text = &mut payload[position];
-        if std::str::from_utf8(text).is_ok() {
+        let replaces_zeros = zero_bytes == ZeroBytes::Replace && text.contains(&0);
+        if !replaces_zeros && std::str::from_utf8(text).is_ok() {
             continue;
         }
         invalid.push(InvalidString { name, bytes: text.to_vec() });
+        if replaces_zeros {
+            text.iter_mut().filter(|byte| **byte == 0).for_each(|byte| *byte = b'?');
+        }
         let mut at = 0;
         while let Err(error) = std::str::from_utf8(&text[at..]) {
             let from = at + error.valid_up_to();
@@ -222,7 +237,7 @@ mod tests {
 
     fn passed(frame_max: u32, frames: &[Vec<u8>], piece: usize) -> Vec<u8> {
         let tune = frame(METHOD, &[&[0, 10, 0, 30, 7, 255][..], &frame_max.to_be_bytes(), &[0, 60]].concat());
-        let (mut passing, mut out) = (FrameFilter::new(None), Vec::new());
+        let (mut passing, mut out) = (FrameFilter::new(None, ZeroBytes::Keep), Vec::new());
         for bytes in [&tune[..], &frames.concat()].concat().chunks(piece) {
             passing.pass(bytes, &mut out);
         }
@@ -308,15 +323,15 @@ mod tests {
         header(HEADERS | MESSAGE_ID, &[long(&table), short(b"E-1")].concat())
     }
 
-    const TOO_DEEP: &str = r#"too deep: the header "deep" has more than 100 levels"#;
+    const TOO_DEEP: &str = r#"too deep: the header "deep" has more than 63 levels"#;
 
     #[test]
-    fn a_header_of_more_than_100_levels_becomes_a_byte_array() {
+    fn a_header_of_more_than_63_levels_becomes_a_byte_array() {
         let after = entry(b"after", b"2");
         for tag in *b"FA" {
-            let at_limit = [with_deep_header(tag, &nested(tag, 100), &after)];
+            let at_limit = [with_deep_header(tag, &nested(tag, 63), &after)];
             check(&at_limit, &at_limit);
-            for levels in [101, 1000] {
+            for levels in [64, 1000] {
                 let (value, annotated) =
                     (nested(tag, levels), [after.clone(), annotation(TOO_DEEP)].concat());
                 check(
@@ -329,7 +344,7 @@ mod tests {
 
     #[test]
     fn invalid_text_is_replaced_beside_a_deep_header_but_not_inside_it() {
-        let value = long(&[short(b"\xfe"), vec![b'A'], nested(b'A', 100)].concat());
+        let value = long(&[short(b"\xfe"), vec![b'A'], nested(b'A', 63)].concat());
         let annotated = [entry(b"n?", b""), annotation(&format!("header 6eff; {TOO_DEEP}"))].concat();
         check(
             &[with_deep_header(b'F', &value, &entry(b"n\xff", b""))],

@@ -5,7 +5,7 @@
 //! This crate filters the incoming stream: it replaces each invalid byte with `?` and records the original
 //! bytes in the [`NOT_UTF8`] header.
 //!
-//! A header that is nested more than 100 levels deep could overflow the stack of lapin's parser. The filter passes it on as a
+//! A header that is nested more than 63 levels deep would also make lapin drop the connection. The filter passes it on as a
 //! byte array with the encoded value, and names it in the same header. Other messages are unchanged.
 
 mod copy;
@@ -27,7 +27,8 @@ use lapin::{Connection, ConnectionProperties};
 use postrider_credentials::Keepalive;
 
 pub use copy::copy_properties;
-pub use properties::{DEPTH_MAX, NOT_UTF8, describe_alteration};
+use frame::ZeroBytes;
+pub use properties::{NOT_UTF8, describe_alteration};
 use runtime::FilterReactor;
 use stream::Utf8Stream;
 pub use version::with_server_version;
@@ -52,10 +53,12 @@ pub async fn connect(
     if uri.scheme == AMQPScheme::AMQPS {
         stream = stream.into_tls(host, tls.as_ref()).await?;
     }
-    open(uri, stream, properties).await
+    log_in(uri, stream, properties, ZeroBytes::Keep).await
 }
 
 /// Logs in over a connected stream, on which any TLS handshake is already complete.
+///
+/// The filter also replaces zero bytes in short strings, so that every received message can be published again.
 ///
 /// # Errors
 ///
@@ -64,10 +67,22 @@ pub async fn open<S>(uri: AMQPUri, stream: S, properties: ConnectionProperties) 
 where
     S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
 {
+    log_in(uri, stream, properties, ZeroBytes::Replace).await
+}
+
+async fn log_in<S>(
+    uri: AMQPUri,
+    stream: S,
+    properties: ConnectionProperties,
+    zero_bytes: ZeroBytes,
+) -> lapin::Result<Connection>
+where
+    S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
+{
     let tokio = async_rs::Tokio::current();
     let runtime = Runtime::new(RuntimeParts::new(tokio.clone(), FilterReactor::<S>::new(tokio)));
     let frame_max = uri.query.frame_max;
-    let ready = Mutex::new(Some(Utf8Stream::new(stream, frame_max)));
+    let ready = Mutex::new(Some(Utf8Stream::new(stream, frame_max, zero_bytes)));
     let hand_over = async move |_, _| {
         let stream = ready.lock().unwrap_or_else(PoisonError::into_inner).take();
         let stream = stream.ok_or_else(|| io::Error::from(io::ErrorKind::NotConnected))?;

@@ -29,8 +29,8 @@ const PROPERTIES: [(&str, u8); 14] = [
     ("cluster_id", b's'),
 ];
 
-/// How many levels of tables and arrays a header may have. lapin's parser is recursive, and overflows its stack at a few hundred.
-pub const DEPTH_MAX: u8 = 100;
+/// How many levels of tables and arrays a header may have. lapin reads 64, including the table of headers.
+const DEPTH_MAX: u8 = 63;
 
 /// Begins the part of the [`NOT_UTF8`] header that names the headers with more than [`DEPTH_MAX`] levels.
 const TOO_DEEP: &str = "too deep: ";

@@ -6,7 +6,7 @@ use std::task::{Context, Poll, ready};
 
 use futures_util::{AsyncRead, AsyncWrite};
 
-use crate::frame::FrameFilter;
+use crate::frame::{FrameFilter, ZeroBytes};
 
 /// The size of one read.
 const CHUNK: usize = 64 * 1024;
@@ -23,9 +23,9 @@ pub(crate) struct Utf8Stream<S> {
 
 impl<S> Utf8Stream<S> {
     /// `frame_max` is the frame size that the client will request, if any.
-    pub(crate) fn new(inner: S, frame_max: Option<u32>) -> Self {
+    pub(crate) fn new(inner: S, frame_max: Option<u32>, zero_bytes: ZeroBytes) -> Self {
         let chunk = vec![0; CHUNK].into_boxed_slice();
-        Self { inner, frames: FrameFilter::new(frame_max), chunk, ready: Vec::new(), taken: 0 }
+        Self { inner, frames: FrameFilter::new(frame_max, zero_bytes), chunk, ready: Vec::new(), taken: 0 }
     }
 }
 

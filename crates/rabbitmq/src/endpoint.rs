@@ -142,6 +142,9 @@ impl Endpoint {
         if endpoint.vhost.len() > 255 {
             return Err(part("vhost", "is longer than 255 bytes"));
         }
+        if endpoint.vhost.contains('\0') {
+            return Err(part("vhost", "contains a zero byte"));
+        }
         endpoint.read_parameters(&url)?;
         Ok(endpoint)
     }
@@ -370,6 +373,7 @@ mod tests {
         check("amqps://u:s3cret@r/?verify=verify_none", "verify_peer");
         check("amqps://u:s3cret@r/?certfile=/a", "only one");
         check(&format!("amqp://u:s3cret@r/{}", "v".repeat(256)), "255");
+        check("amqp://u:s3cret@r/a%00", "zero byte");
     }
 
     #[test]

@@ -150,7 +150,7 @@ impl Project {
             }
             Language::TypeScript => {
                 r#"cp "$CLIENTS/node/tests/driver.mjs" .
-                npm install @opentelemetry/api@1.9.0 @opentelemetry/sdk-metrics@2.12.2 @opentelemetry/exporter-prometheus@0.223.3"#
+                npm install @opentelemetry/api@1.10.0 @opentelemetry/sdk-metrics@3.2.0 @opentelemetry/exporter-prometheus@0.303.0"#
             }
             Language::Go => r#"go build -C "$CLIENTS/go/internal/driver" -o "$PROJECT/driver""#,
             Language::Java => {

@@ -339,10 +339,11 @@ mod tests {
                     ServerFrame::ChannelClosed { code: reply_code, text: text.into() },
                 ),
             ] {
+                let number = u16::from(matches!(method, AMQPClass::Channel(_)));
                 let mut frames = Frames::default();
-                frames.method(0, method);
+                frames.method(number, method);
                 *frames.bytes.iter_mut().find(|byte| **byte == b'#').unwrap() = last_byte;
-                assert_eq!(read(&frames.bytes, FRAME_MAX), Ok(Some((0, expected, frames.bytes.len()))));
+                assert_eq!(read(&frames.bytes, FRAME_MAX), Ok(Some((number, expected, frames.bytes.len()))));
             }
         }
     }

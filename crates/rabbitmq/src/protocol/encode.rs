@@ -141,7 +141,7 @@ impl Frames {
     }
 
     fn push(&mut self, frame: &AMQPFrame) {
-        let encoded = gen_frame(frame)(Vec::new().into()).expect("writing to a vector does not fail");
+        let encoded = gen_frame(frame)(Vec::new().into()).expect("the names in a frame have been checked");
         self.bytes.extend(encoded.write);
     }
 

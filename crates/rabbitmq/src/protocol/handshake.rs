@@ -45,10 +45,12 @@ impl OpenConnection {
             format!("find exchange {:?}", settings.exchange)
         };
         let short = |what: &str, text: &str| {
-            ShortString::try_new(text).map_err(|_| {
+            ShortString::try_new(text).ok().filter(|_| !text.contains('\0')).ok_or_else(|| {
                 Outage::new(
                     OutageKind::Exchange,
-                    format!("declare the exchange: its {what} is longer than 255 bytes"),
+                    format!(
+                        "declare the exchange: its {what} is longer than 255 bytes, or contains a zero byte"
+                    ),
                 )
             })
         };

@@ -1,4 +1,4 @@
-//! A header of up to 100 levels reaches the handler, also from a deferred message. A deeper one stops only its own message.
+//! A header of up to 63 levels reaches the handler, also from a deferred message. A deeper one stops only its own message.
 
 mod extended {
     use std::process::Command;
@@ -15,7 +15,7 @@ sys.setrecursionlimit(20000)
 with pika.BlockingConnection(pika.URLParameters(sys.argv[1])) as connection:
     channel = connection.channel()
     channel.confirm_delivery()
-    for id, kind, levels in [('E-1', 'twice', 100), ('E-2', 'good', 1000), ('E-3', 'good', 1)]:
+    for id, kind, levels in [('E-1', 'twice', 63), ('E-2', 'good', 64), ('E-3', 'good', 1)]:
         deep = functools.reduce(lambda inner, _: {'a': inner}, range(levels), 1)
         properties = pika.BasicProperties(message_id=id, type=kind, headers={'deep': deep})
         channel.basic_publish('', sys.argv[2], b'body', properties, mandatory=True)
@@ -33,7 +33,7 @@ with pika.BlockingConnection(pika.URLParameters(sys.argv[1])) as connection:
         env.wait_number("select count(*) from handled where id in ('E-1', 'E-3')", 2).await?;
         env.wait_deferred("E-2 stopped poison").await?;
         let explained = r#"select count(*) from postrider.inbox_deferred
-            where last_error = 'too deep: the header "deep" has more than 100 levels'"#;
+            where last_error = 'too deep: the header "deep" has more than 63 levels'"#;
         assert_eq!(env.number(explained).await?, 1);
         assert_eq!(running.stop().await?.handled, 2);
         Ok(())

@@ -247,9 +247,20 @@ mod extended {
         park_with_pika(&consumer, PARK_DEEP)?;
         ensure!(consumer.listed().await? == ["E-1"]);
         let refused = consumer.call("retry --all", 1).await?;
-        ensure!(refused.stderr.contains(r#"the header "deep" has more than 100 levels"#), "{refused}");
+        ensure!(refused.stderr.contains(r#"the header "deep" has more than 63 levels"#), "{refused}");
         consumer.call("discard --id E-1 --yes", 0).await?;
         ensure!(consumer.listed().await?.is_empty());
+        consumer.shut_down().await
+    }
+
+    /// Reading a quorum queue publishes its messages again, and lapin cannot send such an id.
+    #[tokio::test]
+    async fn message_with_a_zero_byte_in_its_id_is_listed_and_stays_parked() -> Result<()> {
+        let consumer = ParkingConsumer::new("parked zero", QueueKind::Quorum).await?;
+        park_with_pika(&consumer, &PARK.replace(r"\xff", r"\x00").replace(r"\xe9", "e"))?;
+        let refused = consumer.call("retry --all", 1).await?;
+        ensure!(refused.stderr.contains("message_id 452d00"), "{refused}");
+        ensure!(consumer.listed().await? == ["E-?"]);
         consumer.shut_down().await
     }
 

@@ -6,7 +6,7 @@ use std::process::Command;
 use anyhow::{Context as _, Result, ensure};
 
 const SCRIPT: &str = include_str!("schema.mjs");
-const PACKAGES: [&str; 2] = ["@grafana/schema@13.2.3", "typescript@5.9.3"];
+const PACKAGES: [&str; 2] = ["@grafana/schema@13.2.3", "typescript@7.1.2"];
 
 /// Fetches the types, and compiles the dashboard with them.
 pub(super) fn check(dashboard: &Path) -> Result<()> {

@@ -14,13 +14,15 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use lapin::BasicProperties;
 use lapin::types::{AMQPValue, DecimalValue, FieldTable, ShortString};
-use postrider_amqp::DEPTH_MAX;
 use serde::Deserialize;
 use serde_json::value::RawValue;
 use serde_json::{Value, json};
 
 use crate::consumer::errors::BoxError;
 use crate::consumer::event::Event;
+
+/// How many levels of tables and arrays a stored header may have. The limit protects the stack.
+const DEPTH_MAX: u8 = 100;
 
 type Pair<'a> = (&'a RawValue, &'a RawValue);
 type Getter = fn(&BasicProperties) -> &Option<ShortString>;
@@ -248,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn the_deepest_header_that_is_delivered_is_read_back() -> Result<(), BoxError> {
+    fn the_deepest_stored_header_is_read_back() -> Result<(), BoxError> {
         let wrappers: [fn(AMQPValue) -> AMQPValue; 2] = [
             |inner| AMQPValue::FieldArray(vec![inner].into()),
             |inner| AMQPValue::FieldTable(std::collections::BTreeMap::from([("a".into(), inner)]).into()),
