@@ -67,7 +67,7 @@ final class Attempt {
      * it was not reached, or was rolled back for a shutdown or for another job.
      */
     List<JobResult> run(List<Job> jobs, Handler handler, boolean mayDefer) throws InterruptedException {
-        var first = jobs.get(0);
+        var first = jobs.getFirst();
         long started = System.nanoTime();
         var progress = new Progress();
         List<JobResult> results;
@@ -78,7 +78,7 @@ final class Attempt {
         }
         long nanos = (System.nanoTime() - started) / Math.max(1, progress.verdicts.size());
         jobs.forEach(job -> job.nanos = nanos);
-        var result = results.isEmpty() ? Result.NONE : results.get(0).result();
+        var result = results.isEmpty() ? Result.NONE : results.getFirst().result();
         if (result.kind() == Kind.CONFLICT && jobs.size() > 1) {
             split(first, result.error());
         } else if (UNCLAIMED.contains(result.kind())) {
@@ -94,7 +94,7 @@ final class Attempt {
     /** Claims, handles and commits. Throws if it has not reached a handler, or was interrupted. */
     private List<JobResult> handle(List<Job> jobs, Handler handler, boolean mayDefer, Progress progress)
             throws Exception {
-        var first = jobs.get(0);
+        var first = jobs.getFirst();
         var claim = claim(first);
         if (first.message.redelivered() && first.taken == null && !first.noted) {
             if (mayDefer && first.message.deliveryCount() >= WORN_DELIVERIES) {

@@ -105,7 +105,7 @@ record Claim(Inbox inbox, String source, String id, String aggregate, Object seq
             row.put("hash", HexFormat.of().formatHex(claim.hash));
             return row;
         });
-        var first = claims.get(0);
+        var first = claims.getFirst();
         return first.call("declare postrider_claims no scroll cursor for"
                 + " select " + first.function() + "?, id, ?, null, aggregate, seq, ?, decode(hash, 'hex'))"
                 + " from json_to_recordset(?) as message (id text, aggregate text, seq bigint, hash text)"

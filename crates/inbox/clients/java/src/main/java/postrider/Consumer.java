@@ -245,7 +245,7 @@ public final class Consumer {
 
     /** Returns whether RabbitMQ learns of any settled job. */
     private boolean acknowledge(List<Job> settled) {
-        if (settled.isEmpty() || !settled.get(0).subscription.acknowledge(settled)) {
+        if (settled.isEmpty() || !settled.getFirst().subscription.acknowledge(settled)) {
             return false;
         }
         for (var job : settled) {

@@ -37,7 +37,7 @@ final class GlobalTelemetry {
         }
     }
 
-    /** Version 1.49 of the API has no public method that tells whether the instance is set. */
+    /** The application chooses the version of the API, and older ones lack {@code GlobalOpenTelemetry.isSet}. */
     private static Field instanceField() {
         try {
             var field = GlobalOpenTelemetry.class.getDeclaredField("globalOpenTelemetry");

@@ -79,7 +79,7 @@ final class Judge {
             boolean isGone = waiting == Waiting.UNKNOWN && seen.equals(List.of(Seen.GONE, Seen.GONE));
             return isGone ? Decision.ABORT : Decision.WAIT;
         }
-        var last = seen.isEmpty() ? Seen.UNKNOWN : seen.get(seen.size() - 1);
+        var last = seen.isEmpty() ? Seen.UNKNOWN : seen.getLast();
         // A shutdown can leave a session behind, because no other attempt will replace it.
         var overdue = stopping ? Decision.ABORT : Decision.UNREADY;
         if (last == Seen.WORKING) {

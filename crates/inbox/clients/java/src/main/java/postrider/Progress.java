@@ -101,7 +101,7 @@ final class Progress {
         boolean inHandler = false;
         try {
             for (var job : jobs.subList(0, 1 + declareClaims(database, claimOf, jobs.subList(1, jobs.size())))) {
-                if (job != jobs.get(0) && (isStopping.getAsBoolean() || !claimNext(database, job))) {
+                if (job != jobs.getFirst() && (isStopping.getAsBoolean() || !claimNext(database, job))) {
                     break;
                 }
                 if (lastVerdict() == Verdict.PROCESS) {
@@ -109,8 +109,8 @@ final class Progress {
                     watch.begin(Phase.HANDLER);
                     handlers++;
                     callHandler(handler, job.message, database, watch);
-                    if (job != jobs.get(jobs.size() - 1)) {
-                        callApplication(ignored -> calls.transactions.betweenHandlers(), database, watch);
+                    if (job != jobs.getLast()) {
+                        callApplication(_ -> calls.transactions.betweenHandlers(), database, watch);
                     }
                     inHandler = false;
                     if (suspect == Suspect.DATABASE) {
@@ -141,7 +141,7 @@ final class Progress {
 
     private void callHandler(Handler handler, Message message, Connection database, Watch watch) throws Exception {
         try (var loan = new Loan(database, watch::answered)) {
-            callApplication(ignored -> handler.handle(message, loan.connection()), database, watch);
+            callApplication(_ -> handler.handle(message, loan.connection()), database, watch);
         }
     }
 
@@ -163,7 +163,7 @@ final class Progress {
     }
 
     private Verdict lastVerdict() {
-        return verdicts.get(verdicts.size() - 1);
+        return verdicts.getLast();
     }
 
     /** Prepares the claims of the jobs before the first that cannot be claimed, and returns their number. */
@@ -176,7 +176,7 @@ final class Progress {
         }
         if (!claims.isEmpty()) {
             suspect = Suspect.BATCH;
-            jobs.get(0).tried = true; // The same batch must not form again after an error.
+            jobs.getFirst().tried = true; // The same batch must not form again after an error.
             Claim.declare(claims).fetch(database);
         }
         return claims.size();

@@ -46,7 +46,7 @@ record Route(String exchange, String key) {
             for (var entry : deaths) {
                 if (entry instanceof Map<?, ?> death && names(death.get("queue"), queue)
                         && death.get("routing-keys") instanceof List<?> keys && !keys.isEmpty()) {
-                    var route = of(death.get("exchange"), keys.get(0)).filter(Route::hasExchange);
+                    var route = of(death.get("exchange"), keys.getFirst()).filter(Route::hasExchange);
                     if (route.isPresent()) {
                         return route;
                     }

@@ -87,7 +87,7 @@ final class Runner {
      * <p>If a handler has failed and also interrupted its thread, this records the failure before it throws.
      */
     void advance(List<Job> jobs, Handler handler) throws InterruptedException {
-        var job = jobs.get(0);
+        var job = jobs.getFirst();
         job.tried = true;
         if (job.step.action() == Action.WAIT) {
             for (var ended : attemptInTurn(jobs, handler)) {
@@ -149,7 +149,7 @@ final class Runner {
     }
 
     private List<Progress.JobResult> attemptInTurn(List<Job> jobs, Handler handler) throws InterruptedException {
-        var turn = turn(jobs.get(0).isAlone());
+        var turn = turn(jobs.getFirst().isAlone());
         turn.lockInterruptibly();
         try {
             return attempt.run(jobs, handler, isAttended());

@@ -137,7 +137,7 @@ final class Scheduler {
             // What is left of a batch does not wait for another to fill.
             job.received = System.nanoTime() - batchWaitNanos;
         }
-        var first = batch.get(0);
+        var first = batch.getFirst();
         if ("full".equals(first.step.problem())) {
             full.add(first);
         } else {
@@ -163,7 +163,7 @@ final class Scheduler {
             pause();
         }
         running++;
-        exclusive = batch.get(0).isAlone();
+        exclusive = batch.getFirst().isAlone();
         for (var job : batch) {
             job.running = true;
             job.started = System.nanoTime();
@@ -225,7 +225,7 @@ final class Scheduler {
         if (batch.isEmpty()) {
             return wait;
         }
-        var first = batch.get(0);
+        var first = batch.getFirst();
         boolean canGrow = jobs.stream().filter(job -> job.queue.equals(first.queue)).count() < prefetch;
         return !canGrow ? 0 : Math.min(wait, first.received + batchWaitNanos - now);
     }

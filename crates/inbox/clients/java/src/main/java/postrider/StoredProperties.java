@@ -108,37 +108,29 @@ final class StoredProperties {
     }
 
     private static List<?> write(Object value) {
-        if (value == null) {
-            return Arrays.asList("null", null);
-        } else if (value instanceof LongString text) {
-            var decoded = text.toString();
-            boolean valid = Arrays.equals(decoded.getBytes(StandardCharsets.UTF_8), text.getBytes());
-            return List.of("text", valid ? decoded : Map.of("base64", base64(text.getBytes())));
-        } else if (value instanceof byte[] bytes) {
-            return List.of("bytes", base64(bytes));
-        } else if (value instanceof Boolean) {
-            return List.of("bool", value);
-        } else if (value instanceof Date time) {
-            return List.of("timestamp", Long.toString(seconds(time)));
-        } else if (value instanceof BigDecimal decimal) {
-            return List.of("decimal", List.of(decimal.scale(), decimal.unscaledValue().toString()));
-        } else if (value instanceof Map<?, ?> table) {
-            return List.of("table", writeTable(table));
-        } else if (value instanceof List<?> items) {
-            return List.of("array", items.stream().map(StoredProperties::write).toList());
-        } else if (value instanceof Object[] items) {
-            return write(Arrays.asList(items));
-        }
-        var tag = switch (value.getClass().getName()) {
-            case "java.lang.Byte" -> "int8";
-            case "java.lang.Short" -> "int16";
-            case "java.lang.Integer" -> "int32";
-            case "java.lang.Long" -> "int64";
-            case "java.lang.Float" -> "float32";
-            case "java.lang.Double" -> "float64";
-            default -> "text";
+        return switch (value) {
+            case null -> Arrays.asList("null", null);
+            case LongString text -> {
+                var decoded = text.toString();
+                boolean valid = Arrays.equals(decoded.getBytes(StandardCharsets.UTF_8), text.getBytes());
+                yield List.of("text", valid ? decoded : Map.of("base64", base64(text.getBytes())));
+            }
+            case byte[] bytes -> List.of("bytes", base64(bytes));
+            case Boolean _ -> List.of("bool", value);
+            case Date time -> List.of("timestamp", Long.toString(seconds(time)));
+            case BigDecimal decimal ->
+                    List.of("decimal", List.of(decimal.scale(), decimal.unscaledValue().toString()));
+            case Map<?, ?> table -> List.of("table", writeTable(table));
+            case List<?> items -> List.of("array", items.stream().map(StoredProperties::write).toList());
+            case Object[] items -> write(Arrays.asList(items));
+            case Byte _ -> List.of("int8", value.toString());
+            case Short _ -> List.of("int16", value.toString());
+            case Integer _ -> List.of("int32", value.toString());
+            case Long _ -> List.of("int64", value.toString());
+            case Float _ -> List.of("float32", value.toString());
+            case Double _ -> List.of("float64", value.toString());
+            default -> List.of("text", value.toString());
         };
-        return List.of(tag, value.toString());
     }
 
     /** Returns the type that the AMQP client uses for the tag. */

@@ -119,7 +119,7 @@ public final class Testing {
         if (job.isDone() && thrown.isEmpty()) {
             return job.verdict();
         }
-        var failure = thrown.isEmpty() ? ownFailure(job) : thrown.get(0);
+        var failure = thrown.isEmpty() ? ownFailure(job) : thrown.getFirst();
         if (failure instanceof Error error) {
             throw error;
         }

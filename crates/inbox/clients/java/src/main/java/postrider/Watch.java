@@ -108,7 +108,7 @@ final class Watch {
     }
 
     synchronized boolean awaitsStandby() {
-        return !seen.isEmpty() && seen.get(seen.size() - 1) == Seen.COMMITTING;
+        return !seen.isEmpty() && seen.getLast() == Seen.COMMITTING;
     }
 
     /** Adds a tick to the wait, and judges it. */

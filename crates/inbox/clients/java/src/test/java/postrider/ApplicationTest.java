@@ -7,6 +7,8 @@ import static org.junit.jupiter.api.Assertions.assertTrue;
 
 import com.rabbitmq.client.Envelope;
 import io.opentelemetry.sdk.trace.SdkTracerProvider;
+import io.opentelemetry.sdk.trace.export.SimpleSpanProcessor;
+import io.opentelemetry.sdk.trace.export.SpanExporter;
 import java.lang.reflect.Proxy;
 import java.net.URL;
 import java.net.URLClassLoader;
@@ -182,7 +184,9 @@ class ApplicationTest {
     void pollingRecordsNoSpans() throws Exception {
         var recorded = new ArrayList<Boolean>();
         var test = Thread.currentThread();
-        try (var tracing = SdkTracerProvider.builder().build()) {
+        // Without a span processor, the SDK records nothing.
+        var spans = SimpleSpanProcessor.create(SpanExporter.composite());
+        try (var tracing = SdkTracerProvider.builder().addSpanProcessor(spans).build()) {
             var processor = processor(work -> {
                 if (Thread.currentThread() == test) {
                     recorded.add(tracing.get("jdbc").spanBuilder("select").startSpan().isRecording());
