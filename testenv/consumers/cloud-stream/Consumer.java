@@ -1,6 +1,5 @@
 package Shop.Events;
 
-import com.fasterxml.jackson.databind.ObjectMapper;
 import java.util.ArrayList;
 import java.util.LinkedHashMap;
 import java.util.List;
@@ -9,6 +8,7 @@ import org.springframework.boot.SpringApplication;
 import org.springframework.boot.autoconfigure.SpringBootApplication;
 import org.springframework.context.annotation.Bean;
 import org.springframework.messaging.Message;
+import tools.jackson.databind.ObjectMapper;
 
 class Event {
     public String aggregate;
@@ -63,10 +63,6 @@ public class Consumer {
         seen.put("id", message.getHeaders().get("amqp_messageId"));
         seen.put("type", message.getPayload().getClass().getName());
         seen.put("payload", message.getPayload());
-        try {
-            System.out.println(new ObjectMapper().writeValueAsString(seen));
-        } catch (java.io.IOException impossible) {
-            throw new IllegalStateException(impossible);
-        }
+        System.out.println(new ObjectMapper().writeValueAsString(seen));
     }
 }

@@ -1,6 +1,5 @@
 package Shop.Events;
 
-import com.fasterxml.jackson.databind.ObjectMapper;
 import java.net.URI;
 import java.util.Map;
 import org.springframework.amqp.core.BindingBuilder;
@@ -9,7 +8,7 @@ import org.springframework.amqp.core.TopicExchange;
 import org.springframework.amqp.rabbit.connection.CachingConnectionFactory;
 import org.springframework.amqp.rabbit.core.RabbitAdmin;
 import org.springframework.amqp.support.AmqpHeaders;
-import org.springframework.amqp.support.converter.Jackson2JsonMessageConverter;
+import org.springframework.amqp.support.converter.JacksonJsonMessageConverter;
 import org.springframework.context.annotation.AnnotationConfigApplicationContext;
 import org.springframework.context.annotation.Bean;
 import org.springframework.context.annotation.Configuration;
@@ -17,6 +16,7 @@ import org.springframework.integration.amqp.dsl.Amqp;
 import org.springframework.integration.config.EnableIntegration;
 import org.springframework.integration.dsl.IntegrationFlow;
 import org.springframework.messaging.Message;
+import tools.jackson.databind.ObjectMapper;
 
 /** A Spring Integration flow that converts each message to its event class and prints it as a line of JSON. */
 @Configuration
@@ -39,7 +39,7 @@ public class Consumer {
         admin.declareExchange(exchange);
         admin.declareBinding(BindingBuilder.bind(queue).to(exchange).with("#"));
 
-        var converter = new Jackson2JsonMessageConverter("Shop.Events");
+        var converter = new JacksonJsonMessageConverter("Shop.Events");
         return IntegrationFlow.from(Amqp.inboundAdapter(connections, queue).messageConverter(converter))
                 .handle(message -> print(message))
                 .get();

@@ -1,6 +1,5 @@
 package Shop.Events;
 
-import com.fasterxml.jackson.databind.ObjectMapper;
 import java.util.LinkedHashMap;
 import java.util.Map;
 import org.springframework.amqp.rabbit.annotation.EnableRabbit;
@@ -14,12 +13,13 @@ import org.springframework.amqp.rabbit.connection.CachingConnectionFactory;
 import org.springframework.amqp.rabbit.connection.ConnectionFactory;
 import org.springframework.amqp.rabbit.core.RabbitAdmin;
 import org.springframework.amqp.support.AmqpHeaders;
-import org.springframework.amqp.support.converter.DefaultJackson2JavaTypeMapper;
-import org.springframework.amqp.support.converter.Jackson2JsonMessageConverter;
+import org.springframework.amqp.support.converter.DefaultJacksonJavaTypeMapper;
+import org.springframework.amqp.support.converter.JacksonJsonMessageConverter;
 import org.springframework.context.annotation.AnnotationConfigApplicationContext;
 import org.springframework.context.annotation.Bean;
 import org.springframework.context.annotation.Configuration;
 import org.springframework.messaging.handler.annotation.Header;
+import tools.jackson.databind.ObjectMapper;
 
 class Event {
     public String aggregate;
@@ -42,21 +42,21 @@ class OrderShipped extends Event {}
             key = "#"))
 class Listener {
     @RabbitHandler
-    void placed(OrderPlaced event, @Header(AmqpHeaders.MESSAGE_ID) String id) throws Exception {
+    void placed(OrderPlaced event, @Header(AmqpHeaders.MESSAGE_ID) String id) {
         print(event, id);
     }
 
     @RabbitHandler
-    void paid(OrderPaid event, @Header(AmqpHeaders.MESSAGE_ID) String id) throws Exception {
+    void paid(OrderPaid event, @Header(AmqpHeaders.MESSAGE_ID) String id) {
         print(event, id);
     }
 
     @RabbitHandler
-    void shipped(OrderShipped event, @Header(AmqpHeaders.MESSAGE_ID) String id) throws Exception {
+    void shipped(OrderShipped event, @Header(AmqpHeaders.MESSAGE_ID) String id) {
         print(event, id);
     }
 
-    private static void print(Event event, String id) throws Exception {
+    private static void print(Event event, String id) {
         Map<String, Object> seen = new LinkedHashMap<>();
         seen.put("id", id);
         seen.put("type", event.getClass().getName());
@@ -87,9 +87,9 @@ public class Consumer {
 
     @Bean
     SimpleRabbitListenerContainerFactory rabbitListenerContainerFactory(ConnectionFactory connections) {
-        var types = new DefaultJackson2JavaTypeMapper();
+        var types = new DefaultJacksonJavaTypeMapper();
         types.setTrustedPackages("Shop.Events");
-        var converter = new Jackson2JsonMessageConverter();
+        var converter = new JacksonJsonMessageConverter();
         converter.setJavaTypeMapper(types);
         var factory = new SimpleRabbitListenerContainerFactory();
         factory.setConnectionFactory(connections);
