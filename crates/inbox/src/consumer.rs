@@ -197,7 +197,7 @@ pub struct Consumer<C, H>(Box<Builder>, PhantomData<Arc<(C, H)>>);
 
 impl<C: Connect, H: Handle> Consumer<C, H> {
     /// Creates a consumer. Its metrics, labelled `consumer` and `queue`, are registered with the `metrics`
-    /// recorder that is installed at this point. A recorder for `metrics` 0.25 needs the feature `metrics-0_25`.
+    /// recorder that is installed at this point.
     pub fn new(settings: Settings, inbox: Inbox, connect: C, handler: H) -> Self {
         let connect = Arc::new(connect);
         let driver = PostgresDriver { connect: Arc::clone(&connect), handler: Arc::new(handler) };

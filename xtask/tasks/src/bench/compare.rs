@@ -31,7 +31,7 @@ impl Comparison {
     pub(super) async fn prepare() -> Result<Option<Self>> {
         let missing = Debezium::missing().join(", ");
         if !missing.is_empty() {
-            println!("\nDebezium is not measured: {missing} not on PATH (a JDK, 17 or later, and Maven)");
+            println!("\nDebezium is not measured: {missing} not on PATH (a JDK, 25 or later, and Maven)");
             return Ok(None);
         }
         let built = tokio::task::spawn_blocking(Debezium::build).await.context("wait for Maven")?;

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
 use anyhow::{Result, ensure};
+use testenv::consumer::Publisher;
 use testenv::{Direction, Link};
 
 use crate::env::{TestEnv, message};
@@ -24,10 +25,12 @@ pub(super) async fn count(env: &TestEnv, database: &Link, expected: usize) -> Re
         counter.fetch_add(usize::from(matches!(frame.kind, b'S' | b'Q')), Relaxed);
         false
     });
+    // On a busy machine, a connection for each message would take so long that every count included a poll.
+    let mut publisher = Publisher::open(env.queue.url()).await?;
     let mut lowest = usize::MAX;
     let mut counts = Vec::new();
     for number in 0..100 {
-        env.send([message(&format!("counted-{number}"))]).await?;
+        publisher.publish("", env.queue.name(), vec![message(&format!("counted-{number}"))]).await?;
         env.wait_until(&format!(
             "select count(*) = 1 from postrider.inbox where message_id = 'counted-{number}'"
         ))

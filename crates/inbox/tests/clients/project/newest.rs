@@ -4,7 +4,7 @@ use std::cell::Cell;
 
 use super::Example;
 
-/// Sets the newest final releases in `pom.xml`. Later versions of the plugin need Maven 3.9.
+/// Sets the newest final releases in `pom.xml`.
 const UPDATE_POM: &str = "mvn -q -B '-Dexcludes=postrider:*' '-Dmaven.version.ignore=(?i).*[.-](alpha|beta|cr|m|rc)[.-]?[0-9]+' \
     org.codehaus.mojo:versions-maven-plugin:2.23.0:update-parent \
     org.codehaus.mojo:versions-maven-plugin:2.23.0:use-latest-releases";
