@@ -156,7 +156,7 @@ impl Project {
             Language::Java => {
                 r#"cp -r "$CLIENTS/java/target/test-classes" driver
                 mvn -q -B -f "$CLIENTS/java" dependency:copy-dependencies \
-                    -DincludeGroupIds=io.opentelemetry,io.prometheus -DoutputDirectory="$PROJECT/telemetry""#
+                    -DincludeGroupIds=io.opentelemetry,io.prometheus,com.google.protobuf -DoutputDirectory="$PROJECT/telemetry""#
             }
             Language::CSharp => "",
         };

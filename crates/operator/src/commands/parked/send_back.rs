@@ -105,11 +105,6 @@ impl InboxCheck {
             return Ok(Some(why.to_owned()));
         }
         let Some(admin) = &self.admin else { return Ok(None) };
-        if id.contains('\0') {
-            let why = "its id has a NUL character, so the inbox would refuse it: discard it, or publish it \
-                 with another id";
-            return Ok(Some(why.to_owned()));
-        }
         match self.query(admin, message, id).await {
             // The error is specific to this id, so the remaining messages can still be checked.
             Err(error) if error.is_about_a_value() => Ok(Some(format!(

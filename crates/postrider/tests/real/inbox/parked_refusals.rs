@@ -58,11 +58,12 @@ async fn unroutable_retry_stays_parked() -> Result<()> {
     let gone = consumer.call("discard --id E-0 --yes", 0).await?.stdout;
     ensure!(gone == "discarded E-0\n" && consumer.listed().await?.is_empty(), "{gone}");
 
-    // An id that PostgreSQL cannot store does not affect other messages.
+    // An id that PostgreSQL cannot store and lapin cannot send does not affect other messages.
     let messages = ["E\0", "E-2"].map(|id| parked(&consumer, id));
     publish(consumer.parking.url(), "", consumer.parking.name(), messages.to_vec()).await?;
     let nul = consumer.call("retry --all", 1).await?;
-    ensure!(nul.stderr.contains("stays parked: its id has a NUL"), "{nul}");
+    ensure!(nul.stderr.contains("E? stays parked") && nul.stderr.contains("message_id 4500"), "{nul}");
+    ensure!(consumer.listed().await? == ["E?"]);
     ensure!(nul.stdout.starts_with("sent E-2 to queue"), "{nul}");
     consumer.wait_handled(&["E-1", "E-2"]).await?;
     let missing = consumer.program.output(&["parked", "list", "--queue", "no_such_queue"]).await?;
@@ -250,17 +251,6 @@ mod extended {
         ensure!(refused.stderr.contains(r#"the header "deep" has more than 63 levels"#), "{refused}");
         consumer.call("discard --id E-1 --yes", 0).await?;
         ensure!(consumer.listed().await?.is_empty());
-        consumer.shut_down().await
-    }
-
-    /// Reading a quorum queue publishes its messages again, and lapin cannot send such an id.
-    #[tokio::test]
-    async fn message_with_a_zero_byte_in_its_id_is_listed_and_stays_parked() -> Result<()> {
-        let consumer = ParkingConsumer::new("parked zero", QueueKind::Quorum).await?;
-        park_with_pika(&consumer, &PARK.replace(r"\xff", r"\x00").replace(r"\xe9", "e"))?;
-        let refused = consumer.call("retry --all", 1).await?;
-        ensure!(refused.stderr.contains("message_id 452d00"), "{refused}");
-        ensure!(consumer.listed().await? == ["E-?"]);
         consumer.shut_down().await
     }
 
