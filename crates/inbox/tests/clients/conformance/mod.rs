@@ -3,6 +3,7 @@
 mod acknowledgements;
 mod catching_up;
 mod crashes;
+mod deep_header;
 mod defaults;
 mod deferred;
 mod handlers;

@@ -223,6 +223,7 @@ with pika.BlockingConnection(pika.URLParameters(sys.argv[1])) as connection:
 const PARK_DEEP: &str = "
 import functools, sys, pika
 sys.setrecursionlimit(20000)
+pika.data._MAX_FIELD_NESTING_DEPTH = 1000
 with pika.BlockingConnection(pika.URLParameters(sys.argv[1])) as connection:
     channel = connection.channel()
     channel.confirm_delivery()

@@ -178,6 +178,7 @@ class Subscription:
             raise LeftError(LEFT)
         partitions.check(connection)
         self._channel = channel = connection.channel()
+        _keep_undecodable_messages(channel._impl)
         channel.basic_qos(prefetch_count=self._queue.prefetch)
         try:
             for name, priority in partitions.subscriptions.items():
@@ -209,6 +210,18 @@ class Subscription:
         connection._impl.ioloop.remove_timeout(deadline)
         connection.process_data_events()  # The messages of a consumer that has just left may have arrived.
         return count
+
+
+def _keep_undecodable_messages(channel: Any) -> None:
+    """Makes a message with a very deep header fail the connection, because pika would discard it."""
+    deliver = channel._on_deliver
+
+    def deliver_or_fail(method: object, header: Any, body: bytes) -> None:
+        if header.decode_error is not None:
+            raise header.decode_error
+        deliver(method, header, body)
+
+    channel._on_deliver = deliver_or_fail
 
 
 def _start_deadline(connection: pika.BlockingConnection, seconds: float = _DEADLINE) -> Any:
