@@ -61,6 +61,8 @@ fn pems() -> Result<(String, String, String), rcgen::Error> {
     let mut server = CertificateParams::new(vec!["localhost".to_owned(), "127.0.0.1".to_owned()])?;
     server.distinguished_name.push(DnType::CommonName, "localhost");
     server.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
+    // RFC 5280 requires this extension, and Python refuses a certificate without it.
+    server.use_authority_key_identifier_extension = true;
     let server_key = KeyPair::generate()?;
     let server_pem = server.signed_by(&server_key, &issuer)?.pem();
     Ok((authority_pem, server_pem, server_key.serialize_pem()))

@@ -113,8 +113,6 @@ impl Authority {
             ExtendedKeyUsagePurpose::ServerAuth
         };
         params.extended_key_usages = vec![purpose];
-        // RFC 5280 requires this extension, and Python refuses a certificate without it.
-        params.use_authority_key_identifier_extension = true;
         match spec.life {
             Validity::Long => {}
             Validity::Short => {
@@ -155,7 +153,6 @@ fn authority(name: &str) -> Result<CertificateParams> {
     params.distinguished_name.push(DnType::CommonName, name);
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-    params.use_authority_key_identifier_extension = true;
     Ok(params)
 }
 
