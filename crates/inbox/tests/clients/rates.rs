@@ -158,7 +158,8 @@ async fn compare_modes(servers: &Pair, loops: &[Loop]) -> Result<()> {
 
 /// The release's Rust library is left out, because its driver would have to be compiled into this program.
 async fn compare_defaults(servers: &Pair, loops: &[Loop]) -> Result<()> {
-    const MESSAGES: u32 = 800;
+    // The first quarter must be enough for the just-in-time compilers of Java and Node.js.
+    const MESSAGES: u32 = 3000;
     let title = format!("Messages per second with default settings, as medians of {COST_ROUNDS} rounds");
     print_head(&title, &["Loop", "Latest release", "This version", "Ratio"]);
     for &kind in loops.iter().filter(|&&kind| kind != Loop::Rust) {
