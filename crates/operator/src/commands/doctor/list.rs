@@ -216,7 +216,7 @@ findings! {
     "`recover.auto`, `prune.older_than`, `outbox.published_at`, `outbox.delete_published` or `canary.every_s` is set but \
      cannot work. As a warning: `outbox.only` may leave out unsent rows, the settings \
      select no new row, rows were [left out or cannot be marked](marking.md#which-rows-are-marked), a mark \
-     would be sent as an event, the schema has no receipts, deleted rows bypass the archive, or a trigger could not be tried."
+     would be sent as an event, deleted rows bypass the archive, or a trigger could not be tried."
     "Grant the printed privileges, or correct what the message names."
 58 ColumnType "column_type" "warning"
     "A mapped column has a type that the relay cannot use for it. As an error: every event would be \
