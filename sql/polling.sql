@@ -1049,12 +1049,18 @@ returns void language plpgsql set search_path = pg_catalog, pg_temp as $$
 declare
     old record;
     has_triggers boolean := exists (select from postrider.capture_triggers(slot_name));
+    guard constant name := 'postrider_guard_' || slot_name;
+    note constant name := 'postrider_note_' || slot_name;
 begin
     if current_setting('transaction_isolation') <> 'read committed' then
         raise exception 'call stop_polling at isolation level read committed, so that it sees all pending events';
     end if;
     for old in select * from postrider.capture_triggers(slot_name) where not inherited loop
         execute format('drop trigger %I on %s', old.name, old.relation::regclass);
+        -- A disabled guard harms nobody. It stays, so that init does not turn it on if it sets the relay up again.
+        if exists (select from pg_trigger where tgrelid = old.relation and tgname = guard and tgenabled in ('O', 'A')) then
+            execute format('drop trigger %I on %3$s; drop trigger if exists %2$I on %3$s', guard, note, old.relation::regclass);
+        end if;
     end loop;
     delete from postrider.relay where slot = slot_name and source = 'polling';
     delete from postrider.poller where slot = slot_name;

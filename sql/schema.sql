@@ -103,7 +103,7 @@ comment on function postrider.note_event is 'Internal: records that the transact
 
 -- The second trigger fires for an update of a recent row version, in a transaction that has inserted an event. Its arguments
 -- are the columns that make up a message. They are only text, so the trigger does not keep a column from being altered.
--- The last one can be {"only": {COLUMN: [VALUE, ...]}}, the filters that make a row an event.
+-- The last one can be {"only": {COLUMN: [TEXT, ...]}}, the filters that make a row an event. The text null stands for NULL.
 create or replace function postrider.refuse_changed_event() returns trigger
 language plpgsql set search_path = pg_catalog, pg_temp as $$
 declare
@@ -130,14 +130,13 @@ begin
     end if;
     if changed is not null and starts_with(tg_argv[tg_nargs - 1], '{"only":') then
         begin
-            select string_agg(format('(%s)', (
-                select string_agg(format('r.%I is not distinct from %L', key, nullif(v, 'null')), ' or ')
-                    || format(' or r.%I::text = ''null''', key)
-                from jsonb_array_elements_text(value) v)), ' and ')
+            -- Like the relay, this compares each value as its type prints it.
+            select string_agg(format(
+                '%2$L::jsonb ? case when num_nulls(r.%1$I) = 1 then ''null'' else rtrim(concat(r.%1$I)) end', key, value), ' and ')
             into comparisons from jsonb_each(tg_argv[tg_nargs - 1]::jsonb -> 'only');
             execute format('select exists (select from (select ($1).* union all select ($2).*) r where %s)', comparisons)
             into is_event using old, new;
-        exception when syntax_error_or_access_rule_violation or data_exception then
+        exception when undefined_column then
             -- SQL cannot evaluate a filter on a JSON path, so the row counts as an event.
             null;
         end;

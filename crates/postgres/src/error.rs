@@ -62,6 +62,14 @@ impl Error {
         Error::Outage(format!("{what}: {cause}").into())
     }
 
+    /// Names the operation `what` before the message of an outage, which keeps its SQLSTATE.
+    pub(crate) fn during(mut self, what: &str) -> Error {
+        if let Error::Outage(outage) = &mut self {
+            outage.message = format!("{what}: {}", outage.message);
+        }
+        self
+    }
+
     /// Lets `edit` refine the advice of a privilege error. Other errors are returned unchanged.
     #[must_use]
     pub fn if_denied(mut self, edit: impl FnOnce(&mut FatalProblem)) -> Error {

@@ -49,7 +49,8 @@ pub use message::{
 };
 pub use outbox::{
     COPY_MARKER, Columns, Command, EpochUnit, Extra, ExtraError, ExtraPlace, FollowedTable, OperatorAction,
-    PauseRequest, RelationName, Role, Source, filter_can_match, filter_matches, rfc3339, rfc3339_us,
+    PauseRequest, RelationName, Role, Source, filter_can_match, filter_matches, filter_spellings, rfc3339,
+    rfc3339_us,
 };
 pub use pgoutput::{
     AssembleError, Assembler, Committed, DecodeError, Frame, Lsn, LsnError, Omitted, Position, PositionError,

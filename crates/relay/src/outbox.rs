@@ -21,7 +21,7 @@ pub use epoch::EpochUnit;
 pub use erasure::Erasures;
 pub(crate) use erasure::EventIdentity;
 pub use extra::{Extra, ExtraError, ExtraPlace};
-pub use filter::{filter_can_match, filter_matches};
+pub use filter::{filter_can_match, filter_matches, filter_spellings};
 pub(crate) use json_path::columns_of;
 #[cfg(test)]
 pub(crate) use relation::ColumnRef;

@@ -4,6 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use postrider_relay::filter_spellings;
 use tokio_postgres::types::Type;
 
 use super::apply::apply;
@@ -55,8 +56,7 @@ fn arguments(target: &RelayTarget) -> Vec<String> {
     for (column, value) in
         target.filters.iter().filter(|(column, _)| target.marked_columns().all(|it| it != column))
     {
-        // Spaces and quotes around a value may or may not be part of it.
-        filters.entry(column).or_default().extend([value.as_str(), value.trim().trim_matches(['"', '\''])]);
+        filters.entry(column).or_default().extend(filter_spellings(value));
     }
     let filters = (!filters.is_empty()).then(|| serde_json::json!({"only": filters}).to_string());
     let all = target.mapped_columns.iter().chain(&target.columns).map(String::as_str);
@@ -135,6 +135,14 @@ pub async fn plan(admin: &Admin, target: &RelayTarget) -> Result<Vec<Planned>, E
     let columns = arguments(target);
     let mut guards = describe(admin, target.slot(), target.tables(), &columns).await?;
     guards.sort_by_key(|guard| guard.state != State::Unneeded);
+    Ok(guards.iter().map(|guard| guard.step(target.slot(), &columns)).collect())
+}
+
+/// Lists the steps that create the guards which now exist and are enabled.
+pub(super) async fn working(admin: &Admin, target: &RelayTarget) -> Result<Vec<Planned>, Error> {
+    let columns = arguments(target);
+    let mut guards = describe(admin, target.slot(), target.tables(), &columns).await?;
+    guards.retain(|guard| matches!(guard.state, State::Current | State::Outdated));
     Ok(guards.iter().map(|guard| guard.step(target.slot(), &columns)).collect())
 }
 

@@ -32,7 +32,7 @@ where
         format!("{LOCK}; set local lock_timeout = '{}'", if is_last { LAST_TIMEOUT } else { TIMEOUT })
     };
     match giving_way(admin, "start the installation", "commit the installation", prepare, work).await {
-        Err(error) if error.is_conflict() => Err(Error::outage(BLOCKED, error)),
+        Err(error) if error.is_conflict() => Err(error.during(BLOCKED)),
         result => result,
     }
 }

@@ -12,6 +12,7 @@ use tokio_postgres::types::Type;
 
 use super::apply::{install_schema, run_step};
 use super::component::Component;
+use super::guard;
 use super::locks::pausing_writers;
 use super::own_poller::has_run;
 use super::polling::{init_command, lock_relay_row, start_polling};
@@ -166,7 +167,12 @@ async fn switch_to_slot(admin: &Admin, target: &RelayTarget, observer: &Admin) -
     let advance = "select pg_replication_slot_advance($1, pg_current_wal_lsn())";
     observer.execute(SWITCH, Operation::Replicate, advance, slot).await?;
     let history = SavedHistory::read(admin, slot, Source::Polling).await?;
+    let guards = guard::working(admin, target).await?;
     admin.execute(SWITCH, Operation::Create, "select postrider.stop_polling($1)", slot).await?;
+    // That has dropped the guards too, which the application must not notice.
+    for step in &guards {
+        run_step(admin, step).await?;
+    }
     let all = target.with_tables(target.tables_with_command());
     for (table, facts) in all.tables().iter().zip(preflight::inspect_catalog(admin, &all).await?.tables) {
         if !facts.covered {

@@ -3,6 +3,8 @@
 //! A filter is text, but people write it as they would write a condition in SQL or in their own language. A value matches if
 //! it equals the text as it is, or the text without the punctuation of such a condition.
 
+use std::collections::BTreeSet;
+
 use super::ColumnType;
 
 /// Whether the value `actual` of a column matches `wanted`. `None` is NULL.
@@ -27,6 +29,23 @@ pub fn filter_can_match(type_id: u32, wanted: &str) -> bool {
         ColumnType::Int => integer(bare).is_some(),
         ColumnType::Text | ColumnType::Json | ColumnType::Bytes => true,
     }
+}
+
+/// Every printed value that can match `wanted` in a column of any type, without trailing spaces. NULL is given as `null`.
+pub fn filter_spellings(wanted: &str) -> BTreeSet<String> {
+    let mut spellings = BTreeSet::new();
+    for text in
+        [wanted, without_punctuation(ColumnType::Text, wanted), without_punctuation(ColumnType::Json, wanted)]
+    {
+        let text = text.trim_end_matches(' ');
+        spellings.insert(text.to_owned());
+        spellings.extend(equals(ColumnType::Text, None, text).then(|| "null".to_owned()));
+        spellings.extend(boolean(text).map(|is_true| if is_true { "t" } else { "f" }.to_owned()));
+        spellings.extend(integer(text).map(|number| number.to_string()));
+        spellings
+            .extend(is_uuid(text).then(|| [text.to_lowercase(), text.to_uppercase()]).into_iter().flatten());
+    }
+    spellings
 }
 
 fn kind_of(type_id: u32) -> ColumnType {
@@ -106,6 +125,8 @@ mod tests {
             (Json, Some("1"), "\"1\"", false),
         ] {
             assert_eq!(matches(kind, actual, wanted), expected, "{kind:?} {actual:?} {wanted:?}");
+            let printed = actual.map_or("null", |actual| actual.trim_end_matches(' '));
+            assert!(!expected || filter_spellings(wanted).contains(printed), "{actual:?} {wanted:?}");
         }
     }
 

@@ -3,6 +3,7 @@
 use anyhow::{Context as _, Result, ensure};
 use testenv::{Scope, Source};
 
+use crate::consumers::configured;
 use crate::support::{TestEnv, expect};
 
 const COLUMNS: &str = "id int, aggregate_type text default 'order', aggregate_id text default '1',
@@ -140,11 +141,56 @@ async fn an_init_that_does_not_own_the_table_prints_the_guard() -> Result<()> {
 
 #[tokio::test]
 async fn a_row_that_the_filter_leaves_out_can_change() -> Result<()> {
-    let settings = [("outbox.table", "events"), ("outbox.only", "live=t")];
-    let table = format!("create table events ({COLUMNS}, live boolean)");
-    let env = TestEnv::with_tables("guard filter", &table, &settings).await?;
-    let insert = |live| format!("begin; insert into events (id, live) values (1, {live}); update events");
-    expect_refusal(&env, &format!("{} set payload = '1'", insert(true)), "payload").await?;
-    expect_refusal(&env, &format!("{} set live = true", insert(false)), "live").await?;
-    env.execute(&format!("{} set payload = '1'; commit", insert(false))).await
+    let table = format!(
+        "create table events ({COLUMNS}, live boolean, kind integer, region char(4), done timestamptz)"
+    );
+    let env = TestEnv::with_tables("guard filter", &table, &[("outbox.table", "events")]).await?;
+    for (column, filter, event, other) in [
+        ("live", "t", "true", "false"),
+        ("live", "'Yes'", "true", "null"),
+        ("kind", "'01'", "1", "2"),
+        ("region", " 'eu'", "'eu'", "'us'"),
+        ("region", "NULL", "null", "''"),
+        ("done", "", "null", "now()"),
+    ] {
+        let (filtered, _file) = configured(&env.admin, &format!("outbox.only = [\"{column}={filter}\"]"))?;
+        expect(&filtered, "init", 0).await?;
+        let insert =
+            |value| format!("begin; insert into events (id, {column}) values (1, {value}); update events");
+        expect_refusal(&env, &format!("{} set payload = '1'", insert(event)), "payload").await?;
+        expect_refusal(&env, &format!("{} set {column} = {event}", insert(other)), column).await?;
+        env.execute(&format!("{} set payload = '1'; rollback", insert(other))).await?;
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn an_upgrade_continues_without_the_guard_of_a_busy_table() -> Result<()> {
+    let table = format!("create table events ({COLUMNS})");
+    let env = TestEnv::with_tables("guard busy", &table, &[("outbox.table", "events")]).await?;
+    env.execute(&format!("drop trigger postrider_guard_{} on events", env.name())).await?;
+    env.execute("begin; insert into events values (1)").await?;
+    let (_, notices) = expect(&env.admin, "init", 0).await?;
+    ensure!(notices.contains("because the table is busy"), "{notices}");
+    env.execute("commit").await?;
+    expect(&env.admin, "init", 0).await?;
+    expect_refusal(&env, "insert into events values (2); update events set payload = '1'", "payload").await
+}
+
+#[tokio::test]
+async fn a_polling_relay_takes_its_guard_along_when_it_is_removed() -> Result<()> {
+    let mut env = TestEnv::uninitialized(Scope::shared("guard removed").await?).await?;
+    env.execute(&format!("create table events ({COLUMNS})")).await?;
+    env.set("outbox.table", "events");
+    let change = "insert into events values (1); update events set payload = '1'";
+    for source in ["polling", "wal", "polling"] {
+        expect(&env.admin, &format!("init --source {source}"), 0).await?;
+        expect_refusal(&env, change, "payload").await?;
+    }
+    env.execute(&format!("select postrider.stop_polling('{}')", env.name())).await?;
+    assert_eq!(
+        env.text("select count(*)::text from pg_trigger where tgrelid = 'events'::regclass").await?,
+        "0"
+    );
+    env.execute(change).await
 }
