@@ -558,8 +558,15 @@ create table if not exists postrider.consumer (
     started    boolean not null default false,    -- its queue has been bound
     since      timestamptz,                       -- it must have the events from this time on; null for all
     holds_back text,                              -- why it held back the last attempt to prune
+    complete_until timestamptz,                   -- another relay of the same table may prune only the rows before this time
     primary key (slot, name)
 );
+
+if exists (select from pg_class c where c.relnamespace = to_regnamespace('postrider') and c.relname = 'consumer'
+    and not array(select attname::text from pg_attribute where attrelid = c.oid) @> '{complete_until}') then
+    step := 'columns of the table postrider.consumer';
+    alter table postrider.consumer add column if not exists complete_until timestamptz;
+end if;
 
 if not exists (select from pg_class where relnamespace = to_regnamespace('postrider') and relname = 'consumer'
     and (obj_description(oid, 'pg_class') is not null or not pg_has_role(relowner, 'usage'))) then
@@ -1210,7 +1217,7 @@ $$;
 comment on function postrider.emitted() is 'Returns the events in postrider.outbox, for an application''s tests.';
 
 -- Raise the version in each release that changes a file other than those of the inbox.
-create or replace function postrider.schema_version() returns integer language sql immutable as $$ select 15 $$;
+create or replace function postrider.schema_version() returns integer language sql immutable as $$ select 16 $$;
 comment on function postrider.schema_version() is
     'Returns the version of the objects in this schema, except those of the inbox.';
 

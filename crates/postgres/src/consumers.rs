@@ -3,6 +3,7 @@
 //! The schema of a release before 0.14.0 lacks the table. It then has no records, and writing one fails.
 
 use std::num::NonZeroU16;
+use std::time::Duration;
 
 use tokio_postgres::Row;
 use tokio_postgres::types::Type;
@@ -22,6 +23,11 @@ const RECORD: &str = "
 insert into postrider.consumer as c (slot, name, queue, exchange, bindings, partitions, has_inbox) values ($1, $2, $3, $4, $5, $6, $7)
 on conflict (slot, name) do update
 set (queue, exchange, bindings, partitions, has_inbox) = ($3, $4, $5, $6, $7), holds_back = case when $7 then c.holds_back end";
+
+const FOREIGN: &str = "
+select slot, name, holds_back, (extract(epoch from complete_until) * 1000000)::bigint as until_us,
+  greatest(ceil(extract(epoch from now() - complete_until)), 0)::bigint as age_s
+from postrider.consumer where slot = any ($1) and has_inbox order by slot, name";
 
 /// What the database records of a `[[consumer]]` section.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -149,6 +155,55 @@ pub async fn record_hold(
     let parameters = [Some(slot), Some(&*consumer.name), reason];
     admin
         .query_nullable("record the consumer's check", Operation::Operate, statement, &parameters)
+        .await
+        .map(drop)
+}
+
+/// A consumer of another relay, whose inbox only that relay's configuration can reach.
+pub struct Foreign {
+    /// The name of its relay.
+    pub slot: String,
+    /// Its own name.
+    pub name: String,
+    /// The time before which it is known to have every event, in microseconds since the Unix epoch, and the age of that time.
+    /// `None` if it has never been compared.
+    pub complete_until: Option<(i64, Duration)>,
+    /// See [`Record::holds_back`].
+    pub holds_back: Option<String>,
+}
+
+/// Returns those consumers of the relays `slots` that have an inbox.
+pub async fn foreign(admin: &Admin, slots: &[String]) -> Result<Vec<Foreign>, Error> {
+    if slots.is_empty() || !has_own_table(admin, "consumer").await? {
+        return Ok(Vec::new());
+    }
+    let (what, slots) = ("read the consumers of other relays", [(&slots as _, Type::TEXT_ARRAY)]);
+    let rows = admin.query_within(what, Operation::Relay, QUERY_TIMEOUT, FOREIGN, &slots).await?;
+    let consumer = |row: &Row| Foreign {
+        slot: row.get("slot"),
+        name: row.get("name"),
+        complete_until: row
+            .get::<_, Option<i64>>("until_us")
+            .map(|until_us| (until_us, Duration::from_secs(row.get::<_, i64>("age_s").unsigned_abs()))),
+        holds_back: row.get("holds_back"),
+    };
+    Ok(rows.iter().map(consumer).collect())
+}
+
+/// Records for other relays that a consumer has every event before a time, in microseconds since the Unix epoch.
+pub async fn record_complete(admin: &Admin, slot: &str, name: &str, until_us: i64) -> Result<(), Error> {
+    if !has_own_table(admin, "consumer").await? {
+        return Ok(());
+    }
+    let statement = "update postrider.consumer set complete_until = timestamptz 'epoch' + $3::bigint * interval '1 microsecond'
+        where slot = $1 and name = $2";
+    admin
+        .query(
+            "record the consumer's check",
+            Operation::Operate,
+            statement,
+            &[slot, name, &until_us.to_string()],
+        )
         .await
         .map(drop)
 }

@@ -25,7 +25,8 @@ pub async fn prune(config: &Config, args: &Prune) -> anyhow::Result<ExitCode> {
     if args.yes {
         prune::record_time(&admin).await?;
     }
-    let clearance = pruning::clear(&admin, config, args.older_than, compare_for_pruning, args.yes).await?;
+    let clearance =
+        pruning::clear(&admin, config, &target, args.older_than, compare_for_pruning, args.yes).await?;
     let (mut tables, counts_only, retention) = (Vec::new(), !args.yes, &clearance.retention);
     for table in target.tables() {
         let mut progress = Progress::begin("batches deleted", 1);

@@ -119,6 +119,11 @@ impl RecordedRelays {
         Ok(Self { relays, configured_exists: rows.first().is_some_and(|row| row.get("configured_exists")) })
     }
 
+    /// The names of the relays other than `slot` that read a configured table.
+    pub fn other_readers(&self, slot: &str) -> Vec<String> {
+        self.readers().map(|relay| relay.slot.clone()).filter(|name| name != slot).collect()
+    }
+
     /// The relays that read a configured table.
     fn readers(&self) -> impl Iterator<Item = &RecordedRelay> {
         self.relays.iter().filter(|relay| !relay.listed.is_empty())

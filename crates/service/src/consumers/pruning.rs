@@ -2,13 +2,18 @@
 //!
 //! Before anything is deleted, each inbox is compared with the old rows. Pruning then stops short of the earliest event that
 //! a consumer lacks. A limit in time also works for daily partitions, and it keeps the inboxes as old as the outbox.
+//!
+//! If several relays read a table, none can reach the inboxes of another's consumers. Each therefore records how far its own
+//! comparison has got, and the others delete no later row.
 
 use std::time::Duration;
 
 use anyhow::Context as _;
 use futures_util::future::LocalBoxFuture;
 use postrider_postgres::connect::sqlstate::Operation;
-use postrider_postgres::{Admin, Error, Prunable, Pruned, Retention, consumers, prune};
+use postrider_postgres::consumers::{self, Foreign};
+use postrider_postgres::preflight::recorded_relays::RecordedRelays;
+use postrider_postgres::{Admin, Error, Prunable, Pruned, RelayTarget, Retention, prune};
 use postrider_relay::ShellCommand;
 
 use super::{Described, connect_inbox, described, description};
@@ -35,6 +40,8 @@ pub struct Lacking {
     pub events: u64,
     /// The time of the earliest, in microseconds since the Unix epoch.
     pub earliest_us: Option<i64>,
+    /// When the earliest of the events that the consumer has handled was written or fell due, in the same unit.
+    pub first_handled_us: Option<i64>,
 }
 
 /// The rows to compare.
@@ -67,6 +74,7 @@ pub struct Clearance {
 pub async fn clear(
     admin: &Admin,
     config: &Config,
+    target: &RelayTarget,
     older_than: Duration,
     compare: Compare,
     records: bool,
@@ -74,47 +82,62 @@ pub async fn clear(
     let mut clearance = Clearance { retention: build::retention(config, older_than), held_by: Vec::new() };
     let mut sections = described(admin, config).await?;
     sections.retain(|section| section.consumer.has_inbox());
+    let slot = &config.postgres.slot;
+    let other_relays = RecordedRelays::read(admin, target).await?.other_readers(slot);
+    for consumer in consumers::foreign(admin, &other_relays).await? {
+        clearance.wait_for(&consumer);
+    }
     if sections.is_empty() {
         return Ok(clearance);
     }
     let rows =
         admin.query("read the time", Operation::Relay, PERIOD, &[&older_than.as_secs().to_string()]).await?;
     let period = Period { until: rows[0].get("until"), cutoff_us: rows[0].get("cutoff_us") };
-    let mut kept_from_us = period.cutoff_us;
     for section in &sections {
         let name = &section.consumer.name;
         let verify = ShellCommand::new("postrider verify").option("--consumer", name);
-        let (hold, detail) = match compare(admin, config, section, &period).await {
-            Ok(Lacking { earliest_us: None, .. }) => (None, String::new()),
-            Ok(Lacking { events, earliest_us: Some(earliest_us) }) => {
-                kept_from_us = kept_from_us.min(earliest_us);
-                (Some(format!("lacks {}", count(events, "old event"))), format!("run {verify}"))
+        let (complete_until_us, hold, detail) = match compare(admin, config, section, &period).await {
+            Ok(Lacking { earliest_us: None, .. }) => (period.cutoff_us, None, String::new()),
+            Ok(Lacking { events, earliest_us: Some(earliest_us), .. }) => {
+                (earliest_us, Some(format!("lacks {}", count(events, "old event"))), format!("run {verify}"))
             }
             Err(error) => {
-                kept_from_us = 0;
                 let cause = match error.downcast_ref() {
                     Some(Error::Stop(problem)) => problem.to_string(),
                     _ => format!("failed to {error:#}"),
                 };
-                (Some("could not be checked".to_owned()), cause)
+                (0, Some("could not be checked".to_owned()), cause)
             }
         };
+        clearance.keep_from(complete_until_us);
         clearance.held_by.extend(hold.as_ref().map(|hold| format!("the consumer {name:?} {hold}: {detail}")));
         if records {
-            consumers::record_hold(
-                admin,
-                &config.postgres.slot,
-                &description(section.consumer),
-                hold.as_deref(),
-            )
-            .await?;
+            consumers::record_hold(admin, slot, &description(section.consumer), hold.as_deref()).await?;
+            if !other_relays.is_empty() {
+                consumers::record_complete(admin, slot, name, complete_until_us).await?;
+            }
         }
     }
-    clearance.retention.kept_from_us = Some(kept_from_us);
     Ok(clearance)
 }
 
 impl Clearance {
+    fn keep_from(&mut self, time_us: i64) {
+        self.retention.kept_from_us = self.retention.kept_from_us.into_iter().chain([time_us]).min();
+    }
+
+    /// Keeps the rows that another relay has not yet found in its consumer's inbox. The longer retention period also covers
+    /// the rows that have an earlier event time, but were written or fell due later.
+    fn wait_for(&mut self, Foreign { slot, name, complete_until, holds_back }: &Foreign) {
+        let (until_us, age) = complete_until.unwrap_or_default();
+        self.keep_from(until_us);
+        self.retention.older_than = self.retention.older_than.max(age);
+        let hold = holds_back.as_deref().or(complete_until.is_none().then_some("has not been checked yet"));
+        self.held_by.extend(hold.map(|hold| {
+            format!("the consumer {name:?} of the relay {slot} {hold}: run postrider prune with that relay's configuration")
+        }));
+    }
+
     /// The consumers whose inboxes may be pruned once the outbox has been pruned with the results `tables`.
     ///
     /// While an old row stays, the inboxes must keep their records of it. It would otherwise count as lacking.

@@ -12,7 +12,7 @@ use postrider_postgres::consumers::{self, Description, Record};
 use postrider_postgres::preflight::{self, Intent};
 use postrider_postgres::{Admin, RelayTarget, Server, setup};
 use postrider_rabbitmq::{Declaration, Settings, Topology, TopologyObject, unbind_topology};
-use postrider_relay::ShellCommand;
+use postrider_relay::{ShellCommand, rfc3339_us};
 use postrider_service::config::{Config, Consumer, build};
 use postrider_service::consumers::pruning::Period;
 use postrider_service::consumers::{Described, described, description};
@@ -24,10 +24,10 @@ use crate::cli::ApplyArgs;
 use crate::commands::{check_configuration, compare_for_pruning, queue, report_wait, server};
 use crate::queries;
 
-/// Reads when the consumer $1 completed its oldest message.
-const FIRST_COMPLETION: &str = r#"
-select to_char(completed_at at time zone 'UTC', 'YYYY-MM-DD"T"HH24:MI:SS.US"Z"') as time
-from postrider.inbox where consumer = $1 and status = 'completed' order by completed_at limit 1"#;
+/// Reads when the consumer $1 completed its oldest message, in microseconds since the Unix epoch.
+const FIRST_COMPLETION: &str = "
+select (extract(epoch from completed_at) * 1000000)::bigint as time_us
+from postrider.inbox where consumer = $1 and status = 'completed' order by completed_at limit 1";
 
 /// How long a consumer may take to handle the events that are on their way.
 const CATCH_UP: Duration = Duration::from_secs(3);
@@ -120,7 +120,7 @@ impl Run<'_> {
                 self.now_unless_empty().await?
             }
             None if declarations.iter().any(is_new_queue) => self.now_unless_empty().await?,
-            None => first_completion(inbox.as_ref(), consumer).await?,
+            None => Box::pin(self.start_of_existing(inbox.as_ref(), consumer)).await?,
         };
         consumers::record(self.admin, slot, &wanted).await?;
         Ok(consumers::record_start(self.admin, slot, &consumer.name, since.as_deref()).await?)
@@ -132,8 +132,7 @@ impl Run<'_> {
         (before.bind, before.exchange) =
             (record.description.bindings.clone(), record.description.exchange.clone());
         let section = Described { consumer: &before, since: record.since.clone(), is_started: true };
-        let until = queries::resolve_time(self.admin, "now", 0).await?.map_err(anyhow::Error::msg)?;
-        let (period, began) = (Period { until, cutoff_us: i64::MAX }, Instant::now());
+        let (period, began) = (self.until_now().await?, Instant::now());
         loop {
             let is_last = began.elapsed() >= CATCH_UP;
             match compare_for_pruning(self.admin, self.config, &section, &period).await?.events {
@@ -146,6 +145,32 @@ impl Run<'_> {
                 _ => tokio::time::sleep(CATCH_UP / 3).await,
             }
         }
+    }
+
+    /// The start of a queue that existed before it was described. The inbox says nothing about the events before the first
+    /// one that it has. That event may have waited in the queue, so it can be much older than its completion.
+    async fn start_of_existing(
+        &self,
+        inbox: Option<&Admin>,
+        consumer: &Consumer,
+    ) -> anyhow::Result<Option<String>> {
+        let Some(inbox) = inbox else { return Ok(None) };
+        let rows =
+            inbox.query("read the inbox", Operation::ReadInbox, FIRST_COMPLETION, &[&consumer.name]).await?;
+        let Some(completed_us) = rows.first().map(|row| row.get::<_, i64>("time_us")) else {
+            return Ok(None);
+        };
+        let section = Described { consumer, since: None, is_started: true };
+        let found = compare_for_pruning(self.admin, self.config, &section, &self.until_now().await?).await?;
+        let start_us = found.first_handled_us.map_or(completed_us, |handled_us| handled_us.min(completed_us));
+        let start = rfc3339_us(start_us).context("format the start of the consumer")?;
+        print(&format!("  verify and prune expect its events since {start}\n"))?;
+        Ok(Some(start))
+    }
+
+    async fn until_now(&self) -> anyhow::Result<Period> {
+        let until = queries::resolve_time(self.admin, "now", 0).await?.map_err(anyhow::Error::msg)?;
+        Ok(Period { until, cutoff_us: i64::MAX })
     }
 
     async fn set_up_inbox(&self, consumer: &Consumer) -> anyhow::Result<Option<Admin>> {
@@ -211,14 +236,6 @@ impl Run<'_> {
         }
         Ok(None)
     }
-}
-
-/// The start of a queue that existed before it was described. The inbox says nothing about earlier events.
-async fn first_completion(inbox: Option<&Admin>, consumer: &Consumer) -> anyhow::Result<Option<String>> {
-    let Some(inbox) = inbox else { return Ok(None) };
-    let rows =
-        inbox.query("read the inbox", Operation::ReadInbox, FIRST_COMPLETION, &[&consumer.name]).await?;
-    Ok(rows.first().map(|row| row.get("time")))
 }
 
 /// Whether the consumer now selects events that its queue did not receive before.

@@ -17,6 +17,12 @@ pub(super) struct Holding {
 }
 
 impl Holding {
+    /// Notes an event that the consumer has handled. Its time is the one that a scan compares with the consumer's start.
+    pub(super) fn add_handled(&mut self, age: Age, due_us: Option<i64>) {
+        let sent_us = age.committed_us.or(age.inserted_us).or(age.event_us).max(due_us);
+        self.found.first_handled_us = self.found.first_handled_us.into_iter().chain(sent_us).min();
+    }
+
     pub(super) fn add(&mut self, age: Age, verdict: Verdict) {
         // Nothing else sends such a row, and `init --existing skip` has allowed its deletion.
         let is_skipped = verdict == Verdict::Unknown(Reason::OlderThanRelay) && !self.has_history;

@@ -69,7 +69,10 @@ impl Outcome {
     pub(super) fn count(&mut self, Candidate { row, expected }: &Candidate, verdict: Verdict, args: &Verify) {
         self.holding.add(row.age, verdict);
         let (counts, reason) = match verdict {
-            Verdict::Handled => return self.handled += 1,
+            Verdict::Handled => {
+                self.holding.add_handled(row.age, expected.due_us);
+                return self.handled += 1;
+            }
             Verdict::Missing | Verdict::Unexpected => return,
             Verdict::Waiting(reason) | Verdict::Unconfirmed(reason) => (&mut self.waiting, reason),
             Verdict::Unknown(reason) => (&mut self.unknown, reason),

@@ -57,3 +57,29 @@ async fn a_description_is_applied_changed_and_forgotten() -> Result<()> {
     queue.delete().await?;
     Queue::existing(&env.scope.amqp_url(), &format!("{name}.parked")).delete().await
 }
+
+#[tokio::test]
+async fn an_existing_queue_is_owed_the_backlog_with_which_it_began() -> Result<()> {
+    let env = TestEnv::new("consumers existing").await?;
+    let name = env.scope.named("billing");
+    expect(&env.admin, "init --inbox", 0).await?;
+    let mut relay = env.start_relay().await?;
+    let before = emit(&env, "order").await?;
+    env.wait_message(&before).await?;
+    expect(&env.admin, &format!("queue declare {name} --bind order.*"), 0).await?;
+    let (handled, lost) = (emit(&env, "order").await?, emit(&env, "order").await?);
+    env.wait_messages([&handled, &lost]).await?;
+    env.wait_acknowledged().await?;
+    let queue = Queue::existing(&env.scope.amqp_url(), &name);
+    assert_eq!(take_ready(&queue).await?.len(), 2);
+    env.execute(&format!("select postrider.inbox_claim('{name}', '{handled}')")).await?;
+
+    let (program, _file) =
+        configured(&env.admin, &format!("[[consumer]]\nname = '{name}'\nbind = 'order.*'"))?;
+    ensure!(expect(&program, "consumers apply", 0).await?.0.contains("expect its events since"));
+    let (report, _) = expect(&program, "verify --until now", 1).await?;
+    ensure!(report.contains(&lost) && !report.contains(&before), "{report}");
+    relay.expect_drain().await?;
+    queue.delete().await?;
+    Queue::existing(&env.scope.amqp_url(), &format!("{name}.parked")).delete().await
+}

@@ -106,6 +106,37 @@ async fn prune_as_operator(source: Source) -> Result<()> {
 }
 
 #[tokio::test]
+async fn prune_waits_for_the_consumer_of_another_relay() -> Result<()> {
+    let env = TestEnv::new("prune foreign").await?;
+    // A polling relay has its own copies, so it does not have to run before rows can be pruned.
+    let other = env.admin.clone().set("postgres.slot", env.scope.named("other"));
+    expect(&other, "init --source polling", 0).await?;
+    let (own, _file) = described(&env, &env.admin, "")?;
+    expect(&own, "consumers apply", 0).await?;
+    let lost = lose_an_event(&env).await?;
+
+    let (_, error) = expect(&other, PRUNE, 1).await?;
+    ensure!(error.contains("has not been checked yet"), "{error}");
+    assert_eq!(env.text(ROWS).await?, "1 2 3 4");
+    prune_until(&env, &own, "3 4", 1).await?;
+    ensure!(expect(&other, PRUNE, 1).await?.1.contains("lacks 1 old event"));
+    assert_eq!(env.text(ROWS).await?, "3 4");
+
+    handle(&env, &lost).await?;
+    // This run compares the rows, but a trigger keeps it from deleting them.
+    env.execute(
+        "create function keep() returns trigger language plpgsql as 'begin return null; end';
+         create trigger keep before delete on postrider.outbox for each row execute function keep()",
+    )
+    .await?;
+    expect(&own, PRUNE, 0).await?;
+    env.execute("drop trigger keep on postrider.outbox").await?;
+    assert_eq!(env.text(ROWS).await?, "3 4");
+    prune_until(&env, &other, "", 0).await?;
+    delete_queues(&env).await
+}
+
+#[tokio::test]
 async fn a_relay_keeps_the_partition_of_an_event_that_a_consumer_lacks() -> Result<()> {
     let tables = format!(
         "{}; select postrider.create_outbox_partitions(0, now() - days * interval '1 day') from generate_series(12, 18, 2) days",

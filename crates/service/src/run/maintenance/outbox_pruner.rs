@@ -40,7 +40,7 @@ async fn prune(
     }
     let limits = prune::Limits::read(&admin, target, prune::delivered_xid(&admin, target).await?).await?;
     prune::record_time(&admin).await?;
-    let clearance = pruning::clear(&admin, config, older_than, compare, true).await;
+    let clearance = pruning::clear(&admin, config, target, older_than, compare, true).await;
     consumer_holds::update(context, &admin).await?;
     let clearance = clearance?;
     for reason in &clearance.held_by {
