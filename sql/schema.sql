@@ -174,6 +174,12 @@ if not exists (select from pg_class where relnamespace = to_regnamespace('postri
         'Internal: what operators ask of the relay, which reads the requests from its slot like events.';
 end if;
 
+-- A running replay keeps looking for its cancellation, and leaves a dead row behind for each event.
+if not exists (select from pg_class where relnamespace = to_regnamespace('postrider') and relname = 'command_cancel_replay') then
+    step := 'index postrider.command_cancel_replay';
+    create index if not exists command_cancel_replay on postrider.command (id) where verb = 'cancel_replay';
+end if;
+
 -- The slot is recorded so that one that was dropped and created again is noticed: it is a gap that nobody would see.
 create table if not exists postrider.relay (
     slot              text primary key,

@@ -150,7 +150,7 @@ async fn send(
         problems.push(explain(admin, target, &submission, interruption, plan.len()).await);
     } else {
         let is_complete = problems.is_empty() && parked.is_empty();
-        problems.extend(conclude(&output, &submission, replay, is_complete)?);
+        problems.extend(conclude(config, &output, &submission, replay, is_complete)?);
     }
     problems.extend(explain_parked(&parked, to));
     Ok(report(&problems))
@@ -240,7 +240,8 @@ fn explain_unsent(output: &ResultJson, submission: &Submission<'_>) -> Vec<Strin
     let unreported = output.asked.saturating_sub(submission.done + output.parked.unwrap_or_default());
     if unreported > 0 && output.settled == Some(true) {
         problems.push(format!(
-            "the relay has not reported a result for {}, which happens if its slot was advanced or replaced; repeat the command",
+            "the relay has not reported a result for {}. If its slot was advanced or replaced, repeat the command. If its log \
+             says that a request is larger than limits.in_flight_bytes, first raise that limit above the size of the row",
             count(unreported, "event")
         ));
     }
@@ -250,6 +251,7 @@ fn explain_unsent(output: &ResultJson, submission: &Submission<'_>) -> Vec<Strin
 /// Prints the result of a replay that was not interrupted, and returns the problem if events reached no queue, or if a named
 /// one was cancelled.
 fn conclude(
+    config: &Config,
     output: &ResultJson,
     submission: &Submission<'_>,
     replay: &Replay,
@@ -284,7 +286,13 @@ fn conclude(
     }
     if is_complete && problem.is_none() {
         let is_all = unrouted + scheduled + dropped == 0 && output.withdrawn + output.discarded == 0;
-        print(if is_all { "all events were delivered\n" } else { "all other events were delivered\n" })?;
+        let events = if is_all { "all events" } else { "all other events" };
+        let needs_queue =
+            config.rabbitmq.optional_keys.is_empty() || replay.queue.is_some() || replay.exchange.is_some();
+        print(&format!(
+            "{events} were delivered{}\n",
+            if needs_queue { "" } else { ", or need no subscriber" }
+        ))?;
     }
     Ok(problem)
 }

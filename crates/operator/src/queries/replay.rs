@@ -125,13 +125,16 @@ fn insert_statement(
         plan.message_limits.get(&row.index).map_or("null".to_owned(), ToString::to_string)
     };
     let limits = comma_list(rows.iter().map(limit));
+    // The relay cannot read a request with an oversized value, so such a value is left out unless the message needs it.
+    let used = comma_list(target.mapped_columns.iter().chain(&target.columns).map(|name| literal(name)));
     let table = |outbox: &Outbox| {
         let TableName { schema, table } = &outbox.name;
         format!(
             "select e.at, jsonb_build_object('id', {id}, 'slot', {}, 'table', jsonb_build_array({}, {}),
                {destination}, 'messages', (array[{limits}]::integer[])[e.at], 'fired', {}, 'columns', (
                  select jsonb_agg(jsonb_build_array(c.name, c.type, c.cell) order by c.at)
-                 from unnest(array[{}]::text[], array[{}]::bigint[], {}) with ordinality c(name, type, cell, at)))
+                 from unnest(array[{}]::text[], array[{}]::bigint[], {}) with ordinality c(name, type, cell, at)
+                 where c.name = any (array[{used}]::text[]) or (octet_length(c.cell) > {}) is not true))
                as argument
              {}",
             literal(target.slot()),
@@ -141,6 +144,7 @@ fn insert_statement(
             comma_list(outbox.columns.iter().map(|column| literal(&column.name))),
             outbox.type_ids(),
             outbox.cells(),
+            outbox.value_bytes_max,
             from_locations(outbox)
         )
     };

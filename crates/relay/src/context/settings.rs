@@ -57,9 +57,12 @@ pub struct Settings {
 impl Settings {
     /// How to handle this message if no queue is bound for it.
     pub(crate) fn unrouted_for(&self, message: &Message) -> Unrouted {
-        let is_optional =
-            self.optional_keys.iter().any(|pattern| matches_topic(pattern, message.routing_key()));
-        if is_optional { Unrouted::Drop } else { self.unrouted }
+        if self.is_optional(message) { Unrouted::Drop } else { self.unrouted }
+    }
+
+    /// Whether the message's routing key needs no subscriber.
+    pub(crate) fn is_optional(&self, message: &Message) -> bool {
+        self.optional_keys.iter().any(|pattern| matches_topic(pattern, message.routing_key()))
     }
 }
 

@@ -227,7 +227,8 @@ impl Handler<'_> {
             return self.accept_unrouted(id, event);
         };
         self.scheduler.routes.cancel_probe(published(&event));
-        if event.messages_delivered == 0 {
+        let needs_queue = event.is_redirected || !self.cx.settings.is_optional(published(&event));
+        if event.messages_delivered == 0 && needs_queue {
             self.cx.replays.count_unrouted(replay);
         }
         self.finish_message(id, event);

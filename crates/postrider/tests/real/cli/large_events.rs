@@ -80,6 +80,16 @@ mod extended {
         }
         let (printed, _) = expect(&env.admin, "preview", 1).await?;
         ensure!(printed.contains("message_too_large"), "{printed}");
+        let (_, error) = expect(&env.admin, "replay --aggregate order/1", 1).await?;
+        ensure!(error.contains("limits.in_flight_bytes"), "{error}");
+
+        // A value that the message does not need prevents no replay.
+        env.execute("alter table postrider.outbox add attachment text").await?;
+        let id = env.write_event().await?;
+        assert_eq!(env.next_message().await?.message_id(), id);
+        env.execute(&format!("update postrider.outbox set attachment = {payload} where id = '{id}'")).await?;
+        expect(&env.admin, &format!("replay --id {id}"), 0).await?;
+        assert_eq!(env.next_message().await?.message_id(), id);
         relay.expect_drain().await
     }
 

@@ -1,6 +1,6 @@
 //! Unroutable events under each value of `quarantine.unrouted`, and with `rabbitmq.optional_keys`.
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use serde_json::json;
 use testenv::consumer::{Queue, QueueKind};
 
@@ -145,6 +145,11 @@ async fn only_the_optional_keys_need_no_subscriber() -> Result<()> {
     assert_eq!(env.next_message().await?.message_id(), behind);
     relay.wait_metric("postrider_events_unrouted_total", &[], 3.0).await?;
     assert_eq!(relay.count_lines("so its events are dropped"), 1, "{}", relay.log_text());
+
+    ensure!(expect(&env.admin, "replay --aggregate order/3", 0).await?.0.contains("or need no subscriber"));
+    assert_eq!(env.next_message().await?.message_id(), behind);
+    // A repair must reach its queue, whatever the key.
+    expect(&env.admin, "replay --aggregate order/3 --type issued --queue absent --bind #", 1).await?;
 
     write(&env, "4", "cancelled").await?;
     write(&env, "4", "placed").await?;
