@@ -77,7 +77,7 @@ fn start_configured(cli: Cli) -> anyhow::Result<ExitCode> {
         );
     }
     let runtime = runtime_for(&cli.command)?;
-    runtime.block_on(commands::use_only_relay(&cli.command, &mut loaded));
+    runtime.block_on(commands::use_only_relay(&cli.command, &mut loaded))?;
     let recover = loaded.config.recover;
     let mut result = runtime.block_on(dispatch(cli.command, loaded, recent));
     runtime.block_on(Server::finish_cancel_requests());

@@ -2,13 +2,14 @@
 
 use postrider_postgres::preflight::recorded_relays::{RecordedRelay, RecordedRelays};
 use postrider_postgres::{Admin, TableName};
-use postrider_service::config::{Config, Loaded, build};
+use postrider_service::config::{Config, ConfigError, Loaded, build};
 use postrider_service::output::notice;
 
-use crate::cli::Command;
+use crate::cli::{Command, Consumers, Quarantine, Scheduled};
 
-/// Replaces the default `postgres.slot` and `postgres.publication` if the database's only relay has another name.
-pub async fn use_only_relay(command: &Command, loaded: &mut Loaded) {
+/// Replaces the default `postgres.slot` and `postgres.publication` if the database's only relay has another name. The
+/// configuration is then not that relay's own, so this fails for a command whose effects depend on its other settings.
+pub async fn use_only_relay(command: &Command, loaded: &mut Loaded) -> Result<(), ConfigError> {
     // A relay with another configuration would misroute the events, and `slot drop` must not guess what it destroys. The
     // other commands here concern no relay.
     let is_exempt = match command {
@@ -24,15 +25,37 @@ pub async fn use_only_relay(command: &Command, loaded: &mut Loaded) {
         _ => false,
     };
     if is_exempt || loaded.names_relay() {
-        return;
+        return Ok(());
     }
-    let Some(relay) = Box::pin(only_relay(&loaded.config)).await else { return };
+    let Some(relay) = Box::pin(only_relay(&loaded.config)).await else { return Ok(()) };
     if relay.slot != loaded.config.postgres.slot && is_meant(&relay, command, &loaded.config) {
+        if applies_settings(command) {
+            return Err(ConfigError(format!(
+                "choose the relay: postgres.slot is not set, and this command depends on settings such as outbox.only and \
+                 prune.archive_table. Give --config with the file of {0}, the only relay of the database. If that has no \
+                 such settings, you can add --set postgres.slot={0} instead",
+                relay.slot
+            )));
+        }
         notice(&format!(
             "postgres.slot is not set, so this applies to {}, the only relay of the database",
             relay.slot
         ));
         loaded.name_relay(relay.slot, relay.publication);
+    }
+    Ok(())
+}
+
+/// Whether the command sends, rebuilds or deletes events as the configuration describes.
+fn applies_settings(command: &Command) -> bool {
+    match command {
+        Command::Replay { cancel, args } => !cancel && !args.dry_run,
+        Command::Verify(verify) => verify.repair,
+        Command::Prune(prune) => prune.yes,
+        Command::Erase(erase) => erase.yes,
+        Command::Quarantine(Quarantine::Retry { remap, .. }) => *remap,
+        Command::Scheduled(Scheduled::Remap { .. }) | Command::Consumers(Consumers::Start(_)) => true,
+        _ => false,
     }
 }
 

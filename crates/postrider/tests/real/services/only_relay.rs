@@ -12,7 +12,8 @@ async fn give_only_the_url(source: Source) -> Result<()> {
     let env = TestEnv::connect(testenv::TestEnv::with_source(scope, BINARY, source).await?).await?;
     let bare = Program::new(BINARY).set("postgres.url", env.scope.admin_url());
     let (id, chosen) = (env.write_event().await?, format!("applies to {}, the only relay", env.name()));
-    for line in ["status", "quarantine list", "replay --all --dry-run", "prune --older-than 7d --yes", "init"]
+    for line in
+        ["status", "quarantine list", "replay --all --dry-run", "prune --older-than 7d --dry-run", "init"]
     {
         let (stdout, stderr) = expect(&bare, line, 0).await?;
         ensure!(
@@ -20,6 +21,11 @@ async fn give_only_the_url(source: Source) -> Result<()> {
             "{line}: {stderr}"
         );
     }
+    // Without the relay's filter and archive, these could send or delete the wrong rows.
+    for line in ["replay --all", "prune --older-than 7d --yes", "erase --aggregate order/1 --yes"] {
+        expect_notice(&bare, line, 2, &format!("--set postgres.slot={}", env.name())).await?;
+    }
+    expect(&bare.clone().set("postgres.slot", env.name()), "prune --older-than 7d --dry-run", 0).await?;
     expect_notice(&bare, &format!("find --id {id}"), 0, "pending").await?;
     let with_broker =
         bare.clone().set("rabbitmq.url", env.scope.amqp_url()).set("rabbitmq.exchange", env.name());
