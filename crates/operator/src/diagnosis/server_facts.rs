@@ -152,8 +152,12 @@ select jsonb_build_object(
     or exists (select from pg_stat_replication r join pg_stat_activity a using (pid)
       where a.datid is null and r.application_name not in ('pg_basebackup', 'pg_receivewal')),
   'active_standby_slots', coalesce((
-    select jsonb_agg(slot_name order by slot_name) from pg_replication_slots
-    where slot_type = 'physical' and not temporary and active), '[]'),
+    select jsonb_agg(slot_name order by slot_name)
+    from pg_replication_slots s join pg_stat_replication r on r.pid = s.active_pid
+    where slot_type = 'physical' and not temporary
+      -- A backup tool confirms only whole segments, and replays nothing. A role without pg_read_all_stats sees only its name.
+      and r.application_name not in ('pg_basebackup', 'pg_receivewal', 'barman_receive_wal')
+      and (r.state is null or r.replay_lsn is not null)), '[]'),
   'commits_wait', current_setting('synchronous_commit') not in ('off', 'local'),
   'standby_has_logical_slot', (
     select bool_or(catalog_xmin is not null) from pg_replication_slots

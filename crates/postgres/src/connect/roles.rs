@@ -112,16 +112,24 @@ async fn advise_own_login(admin: &Admin, mut error: Error) -> Error {
         && problem.reason == Reason::Rights
         && admin.server().user == RELAY
         && let Ok(second) = admin.second_connection().await
-        && let Ok(names) = RoleNames::read(&second).await
-        && names.apply(RELAY) != RELAY
+        && let Some(advice) = own_login_advice(&second).await
     {
-        problem.why = format!(
-            "{RELAY} belongs to another database; log in as {} instead, which postrider init --roles creates",
-            names.apply(RELAY)
-        );
+        problem.why = advice;
         problem.cure.clear();
     }
     error
+}
+
+/// Names this database's own role for the relay, if the session has logged in with the standard one.
+pub async fn own_login_advice(admin: &Admin) -> Option<String> {
+    if admin.server().user != RELAY {
+        return None;
+    }
+    let names = RoleNames::read(admin).await.ok()?;
+    let own = names.of(RELAY);
+    (own != RELAY).then(|| {
+        format!("{RELAY} belongs to another database; log in as {own} instead, which postrider init --roles creates")
+    })
 }
 
 #[cfg(test)]

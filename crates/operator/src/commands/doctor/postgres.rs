@@ -1,5 +1,6 @@
 //! Runs the PostgreSQL checks and converts their results to findings.
 
+use postrider_postgres::connect::roles::own_login_advice;
 use postrider_postgres::quarantine::{self, view};
 use postrider_postgres::{
     self as postgres, Admin, Error, FatalProblem, FindingCode, Reason, RelayTarget, Severity, preflight,
@@ -38,7 +39,15 @@ pub(super) async fn check(config: &Config, destinations: &mut Destinations) -> V
         }
         Err(error) => findings.push(from_error(error)),
     }
-    findings.extend(source_findings(&admin, &target, config).await);
+    let of_source = source_findings(&admin, &target, config).await;
+    // The grants that this and all further findings print would give another database's relay access to this one.
+    if let Some(refusal) = of_source.iter().find(|finding| finding.code == Some(Code::MissingRight))
+        && let Some(advice) = own_login_advice(&admin).await
+    {
+        findings.push(error_finding(Code::MissingRight, refusal.what.clone(), advice));
+        return findings;
+    }
+    findings.extend(of_source);
     let has_no_error = |findings: &[Finding]| findings.iter().all(|finding| finding.level != Level::Error);
     if diagnosis::is_operator(&admin).await.unwrap_or(false) {
         let what = format!("{} is an operator's login", admin.server().user);

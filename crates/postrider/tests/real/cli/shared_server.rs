@@ -71,6 +71,11 @@ async fn each_further_database_gets_roles_of_its_own() -> Result<()> {
         assert_eq!(env.text(GRANTEES).await?, roles);
     }
     expect(&first.admin, "doctor", 0).await?;
+    // A grant to the standard role would let the first service read the second one's events.
+    second.execute("alter role postrider_relay password 'relay-secret'").await?;
+    let url = second.scope.postgres_url("postrider_relay", "relay-secret");
+    let (report, _) = expect(&second.program.clone().set("postgres.url", url), "doctor", 1).await?;
+    ensure!(report.contains("log in as postrider_relay_of_") && !report.contains("cure: grant"), "{report}");
     expect_delivery_with_own_login(&mut second).await?;
     let (_, error) = expect(&second.program, "quarantine discard --all --yes", 1).await?;
     ensure!(error.contains(&format!("cure: grant postrider_operator_of_{} to", second.name())), "{error}");

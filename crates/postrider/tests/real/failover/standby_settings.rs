@@ -123,7 +123,19 @@ mod extended {
         cluster.copy_slot(1).await?;
         cluster.execute("select pg_create_physical_replication_slot('unused')").await?;
         cluster.execute("select pg_create_physical_replication_slot('inactive', true)").await?;
-        cluster.wait_until(0, "select active from pg_replication_slots where slot_name = 'node1'").await?;
+        cluster.execute("select pg_create_physical_replication_slot('backup', true)").await?;
+        let mut backup = tokio::process::Command::from(cluster.nodes[0].program("pg_receivewal"));
+        backup.args([
+            "--no-loop",
+            "--slot=backup",
+            "--directory=.",
+            "--dbname",
+            &cluster.nodes[0].socket("postgres"),
+        ]);
+        let _backup = backup.kill_on_drop(true).spawn()?;
+        let are_connected = "select count(*) = 2 from pg_stat_replication where state = 'streaming'
+            and (replay_lsn is not null or application_name = 'pg_receivewal')";
+        cluster.wait_until(0, are_connected).await?;
         let relay = cluster.start_relay().await?;
         let printed = cluster.admin().output(&["doctor", "--json"]).await?.stdout;
         let findings: Vec<Value> = serde_json::from_str(&printed)?;
