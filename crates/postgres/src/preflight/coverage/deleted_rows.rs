@@ -70,6 +70,7 @@ pub(crate) async fn review(
 }
 
 /// Records the present counts unless there are any, so that what was deleted before the set-up or the upgrade keeps no gap open.
+/// While a gap is already open, those rows may have been its events, so they are not excused.
 pub async fn start_counting_deletions(admin: &Admin, slot: &str) -> Result<(), Error> {
     let statement = "
         update postrider.relay set coverage = coverage || jsonb_build_object('deletions',
@@ -77,7 +78,9 @@ pub async fn start_counting_deletions(admin: &Admin, slot: &str) -> Result<(), E
             select coalesce(jsonb_object_agg(relation, jsonb_build_array(present, present)), '{}')
             from jsonb_object_keys(coverage -> 'relations') relation, pg_stat_get_tuples_deleted(relation::oid) present
             where present > 0)))
-        where slot in (select slot from postrider.relay where slot = $1 and not coverage ? 'deletions' for update skip locked)";
+        where slot in (
+          select slot from postrider.relay where slot = $1 and not coverage ? 'deletions' and gap_from is null
+          for update skip locked)";
     admin.execute("count the deleted rows", Operation::Relay, statement, slot).await.map(drop)
 }
 

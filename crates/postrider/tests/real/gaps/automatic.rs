@@ -148,6 +148,20 @@ async fn a_lost_slot_is_never_repaired_for_logical_messages() -> Result<()> {
 }
 
 #[tokio::test]
+async fn an_upgrade_does_not_excuse_the_rows_that_were_deleted_in_an_open_gap() -> Result<()> {
+    let env = with_defaults("gap at upgrade", Source::Wal).await?;
+    env.start_relay().await?.expect_drain().await?;
+    expect(&env.admin, DROP_SLOT, 0).await?;
+    env.execute_and_report(&format!("{}; delete from postrider.outbox", emit("lost"))).await?;
+    expect(&env.admin, "slot create", 0).await?;
+    // Earlier releases have recorded no counts.
+    env.execute("update postrider.relay set coverage = coverage - 'deletions'").await?;
+    expect(&env.admin, "init", 0).await?;
+    assert!(expect(&env.admin, "recover", 1).await?.1.contains(MAY_BE_LOST));
+    Ok(())
+}
+
+#[tokio::test]
 async fn rows_that_prune_or_erase_has_deleted_keep_no_gap_open() -> Result<()> {
     let env = with_defaults("known deletions", Source::Wal).await?;
     let mut relay = env.start_relay().await?;
