@@ -89,6 +89,14 @@ create table if not exists postrider.inbox (
 if exists (select from pg_class c where relnamespace = to_regnamespace('postrider') and relname = 'inbox'
     and not exists (select from pg_attribute where attrelid = c.oid and attname = 'queue')) then
     step := 'columns of the table postrider.inbox';
+    -- A claim reads inbox_deferred first, and init alters that table next. Locking it second would deadlock.
+    do $$
+    begin
+        if to_regclass('postrider.inbox_deferred') is not null then
+            lock table postrider.inbox_deferred;
+        end if;
+    end
+    $$;
     alter table postrider.inbox add column if not exists queue text;
 end if;
 
