@@ -106,7 +106,7 @@ func (p *policy) next(last step, h *history, r result) step {
 		h.outages++
 		return last.repeat(doubling(h.outages, 5*time.Second), ReasonDatabase)
 	}
-	return setAside(last, h, r)
+	return p.setAside(last, h, r)
 }
 
 func (p *policy) afterFailure(h *history, r result) step {
@@ -140,7 +140,7 @@ func (p *policy) withoutStoring(last step, h *history) step {
 }
 
 // setAside decides about a message that cannot be handled now.
-func setAside(last step, h *history, r result) step {
+func (p *policy) setAside(last step, h *history, r result) step {
 	switch r.kind {
 	case kindBehind:
 		return step{action: actionStore}
@@ -148,7 +148,14 @@ func setAside(last step, h *history, r result) step {
 		return step{action: actionStore, reason: "redelivered"}
 	case kindEarly, kindMismatch, kindCrashed:
 		return step{action: actionStore, cause: r, reason: string(r.kind)}
-	case kindContended: // Unlike "failed", this reason needs no lock that the other transaction may have.
+	case kindContended:
+		// It may be waiting for a slow retry of another message, and nothing would wait behind it once it is stored.
+		if h.inPlace {
+			if h.holds++; h.holds < p.attempts {
+				return step{action: actionWait}
+			}
+		}
+		// Unlike "failed", this reason needs no lock that the other transaction may have.
 		return step{action: actionStore, cause: r, reason: "early"}
 	case kindInvalid:
 		return step{action: actionStore, cause: r, reason: "poison"}

@@ -127,6 +127,11 @@ pub(crate) fn next_step(
             let action = if is_excused { &Action::Wait } else { last };
             action.after(backoff.pause(history.outages)).not_ready(NotReady::Database, error)
         }
+        // It may be waiting for a slow retry of another message, and nothing would wait behind it once it is stored.
+        StepResult::Contended if history.in_place && history.holds + 1 < settings.attempts => {
+            history.holds += 1;
+            Step::new(Action::Wait)
+        }
         _ => set_aside(last, history, result),
     }
 }

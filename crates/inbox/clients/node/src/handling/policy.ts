@@ -145,6 +145,8 @@ export class Policy {
       case 'crashed':
         return { action: 'store', cause: result, reason: result.kind };
       case 'contended':
+        // It may be waiting for a slow retry of another message, and nothing would wait behind it once it is stored.
+        if (history.inPlace && ++history.holds < this.attempts) return { action: 'wait' };
         // Unlike `failed`, this reason needs no lock that the other transaction may have.
         return { action: 'store', cause: result, reason: 'early' };
       case 'invalid':

@@ -139,6 +139,11 @@ class Policy:
             case "worn":
                 return Step("store", reason="redelivered")
             case "contended":
+                if self._is_retried_in_place(history):
+                    # It may be waiting for a slow retry of another message.
+                    history.holds += 1
+                    if history.holds < self._attempts:
+                        return Step("wait")
                 # Unlike "failed", this reason needs no lock that the other transaction may have.
                 return Step("store", result, "early")
             case "invalid":

@@ -44,14 +44,16 @@ final class Attempt {
 
     private final Inbox inbox;
     private final String queue;
+    private final Options options;
     private final Calls calls;
     private final Notes notes;
     private final Reporter reporter;
     private volatile long turnsUntil = System.nanoTime();
 
-    Attempt(Inbox inbox, String queue, Calls calls, Notes notes, Reporter reporter) {
+    Attempt(Inbox inbox, String queue, Options options, Calls calls, Notes notes, Reporter reporter) {
         this.inbox = inbox;
         this.queue = queue;
+        this.options = options;
         this.calls = calls;
         this.notes = notes;
         this.reporter = reporter;
@@ -164,7 +166,7 @@ final class Attempt {
 
     /** Throws {@link RejectedException} if the message cannot be claimed. */
     private Claim claim(Job job) {
-        var claim = Claim.of(inbox, job.message, new Claim.Origin(queue, isSerial));
+        var claim = Claim.of(inbox, job.message, new Claim.Origin(queue, isSerial && !options.isConcurrent));
         return job.taken == null ? claim : claim.forRetry(job.taken);
     }
 

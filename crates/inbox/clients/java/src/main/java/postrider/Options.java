@@ -14,6 +14,8 @@ final class Options {
     Duration retryFor = Duration.ofDays(3);
     /** The application has set {@code retryFor} or called {@code runDue}, so it retries what the processor stores. */
     volatile boolean runsRetries;
+    /** Whether the handler may run beside itself, so that a retry need not wait for other calls. */
+    boolean isConcurrent;
 
     /** For how long a wait for the database may show no sign of life. */
     Duration deadline() {

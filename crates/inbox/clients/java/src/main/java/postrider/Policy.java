@@ -105,7 +105,10 @@ final class Policy {
             case BEHIND -> Step.store();
             case EARLY, MISMATCH, CRASHED -> Step.store(result, result.kind().toString());
             case WORN -> Step.store(result, "redelivered");
-            case CONTENDED -> Step.store(result, "early");
+            // It may be waiting for a slow retry, and nothing would wait behind it once it is stored.
+            case CONTENDED -> history.inPlace && ++history.holds < options.attempts
+                    ? Step.waitFor(0)
+                    : Step.store(result, "early");
             case INVALID -> Step.store(result, "poison");
             case INTERRUPTED -> Step.store(last.cause(), last.reason());
             case HOLD -> Step.waitFor(doublingMillis(++history.holds, 1000));

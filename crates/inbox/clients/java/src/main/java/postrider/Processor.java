@@ -35,7 +35,6 @@ public final class Processor implements AutoCloseable {
     /** Running calls share it, so that {@link #close} can wait for them. */
     private final ReentrantReadWriteLock inUse = new ReentrantReadWriteLock();
     private final AtomicBoolean hasWarnedOfTurns = new AtomicBoolean();
-    private boolean isConcurrent;
 
     /** Takes a postgres:// or jdbc:postgresql:// URL. */
     public Processor(Inbox inbox, String databaseUrl) {
@@ -84,7 +83,7 @@ public final class Processor implements AutoCloseable {
      * each. Messages of one aggregate still take turns. A {@link Consumer} has {@link Consumer#workers} instead.
      */
     public Processor concurrent() {
-        isConcurrent = true;
+        options.isConcurrent = true;
         return this;
     }
 
@@ -128,10 +127,10 @@ public final class Processor implements AutoCloseable {
      */
     public Verdict process(Message message, Handler handler) throws InterruptedException {
         var job = new Job(message, null);
-        Object turn = isConcurrent ? Claim.storableAggregate(message) : Call.PROCESS;
+        Object turn = options.isConcurrent ? Claim.storableAggregate(message) : Call.PROCESS;
         inUse.readLock().lockInterruptibly();
         try {
-            if (!isConcurrent && turns.isTaken(turn) && !hasWarnedOfTurns.getAndSet(true)) {
+            if (!options.isConcurrent && turns.isTaken(turn) && !hasWarnedOfTurns.getAndSet(true)) {
                 System.getLogger("postrider").log(Level.WARNING, TAKING_TURNS);
             }
             turns.await(turn);
@@ -166,7 +165,7 @@ public final class Processor implements AutoCloseable {
      */
     public int runDue(Handler handler) throws InterruptedException {
         options.runsRetries = true;
-        Object turn = isConcurrent ? null : Call.RUN_DUE;
+        Object turn = options.isConcurrent ? null : Call.RUN_DUE;
         inUse.readLock().lockInterruptibly();
         try {
             turns.await(turn);

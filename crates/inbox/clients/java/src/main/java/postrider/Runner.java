@@ -45,7 +45,7 @@ final class Runner {
         this.gate = gate;
         this.reporter = new Reporter(inbox.consumer(), queue, options);
         this.notes = new Notes(inbox, calls);
-        this.attempt = new Attempt(inbox, queue, calls, notes, reporter);
+        this.attempt = new Attempt(inbox, queue, options, calls, notes, reporter);
         this.deferrals = new Deferrals(inbox, options, calls, queue);
         this.policy = new Policy(options);
     }

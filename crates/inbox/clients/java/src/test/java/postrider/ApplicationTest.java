@@ -26,6 +26,7 @@ import java.util.UUID;
 import java.util.concurrent.CopyOnWriteArrayList;
 import java.util.concurrent.CyclicBarrier;
 import java.util.concurrent.ExecutionException;
+import java.util.concurrent.TimeUnit;
 import java.util.concurrent.atomic.AtomicInteger;
 import java.util.stream.Stream;
 import javax.sql.DataSource;
@@ -145,6 +146,23 @@ class ApplicationTest {
             seen.add(running.getAndDecrement());
         }));
         assertEquals(Collections.nCopies(4, 1), seen);
+    }
+
+    @Test
+    void aRetryOfAConcurrentProcessorRunsBesideItsDeliveries() throws Exception {
+        var processor = processor(pool).concurrent();
+        processor.process(message(0), (message, database) -> raise(new IllegalStateException("down")));
+        pool.run(new Query("update postrider.inbox_deferred set due_at = now() where consumer = ?",
+                processor.inbox().consumer())::fetch);
+        var both = new CyclicBarrier(2);
+        var met = new AtomicInteger();
+        Handler meet = (message, database) -> {
+            both.await(30, TimeUnit.SECONDS);
+            met.incrementAndGet();
+        };
+        var worker = new AtomicInteger();
+        onWorkers(2, () -> worker.getAndIncrement() == 0 ? processor.runDue(meet) : processor.process(message(1), meet));
+        assertEquals(2, met.get());
     }
 
     @Test
