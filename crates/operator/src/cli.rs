@@ -180,7 +180,7 @@ pub struct Init {
     /// Where the relay gets its events, also while it runs (default: the current source, or wal)
     #[arg(long, value_name = "wal|polling", conflicts_with = "inbox")]
     pub(crate) source: Option<Source>,
-    /// What to do with rows that are already in the outbox (required for a new relay if there are any)
+    /// What to do with rows that are already in the outbox (required if there are any, for a new relay that marks no rows)
     #[arg(long, value_name = "publish|skip")]
     pub(crate) existing: Option<Existing>,
     /// Create tables and columns although another publication will send them to its subscribers

@@ -81,7 +81,7 @@ pub async fn inbox(config: &Config, command: &Inbox) -> anyhow::Result<ExitCode>
     }
 }
 
-/// The database of the consumer that the command names, if the configuration describes one. Otherwise that of `postgres.url`.
+/// The database of the consumer that the command names.
 fn server(config: &Config, command: &Inbox) -> Result<Server, ConfigError> {
     let name = match command {
         Inbox::List { consumer, .. } | Inbox::Prune { consumer, .. } => consumer.as_ref(),
@@ -89,7 +89,12 @@ fn server(config: &Config, command: &Inbox) -> Result<Server, ConfigError> {
             Some(&messages.consumer)
         }
     };
-    let described = config.consumers.iter().find(|consumer| Some(&consumer.name) == name);
+    server_of(config, name.map(String::as_str))
+}
+
+/// The database of the consumer with this name, if the configuration describes one. Otherwise that of `postgres.url`.
+pub(super) fn server_of(config: &Config, name: Option<&str>) -> Result<Server, ConfigError> {
+    let described = config.consumers.iter().find(|consumer| Some(&*consumer.name) == name);
     match described.map(Consumer::inbox_server).transpose()?.flatten() {
         Some(server) => Ok(server.without_deadlines(super::report_wait)),
         None => Ok(super::server(config)?.allow_pooler()),

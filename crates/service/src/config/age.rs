@@ -17,7 +17,7 @@ pub fn age(text: &str) -> Result<Duration, String> {
     refuse_ambiguous(text)?;
     let text = text.to_lowercase();
     let span = SpanParser::new()
-        .parse_span(fraction_in_hours(&text).as_ref().unwrap_or(&text))
+        .parse_span(fraction_in_seconds(&text).as_ref().unwrap_or(&text))
         .map_err(|_| EXPECTED)?;
     let age = span.to_duration(SpanRelativeTo::days_are_24_hours()).map_err(|_| NO_FIXED_LENGTH)?;
     match age.unsigned_abs() {
@@ -27,8 +27,8 @@ pub fn age(text: &str) -> Result<Duration, String> {
     }
 }
 
-/// Rewrites an age such as `1.5d` in hours, which is the largest unit that may have a fraction for the parser.
-fn fraction_in_hours(text: &str) -> Option<String> {
+/// Rewrites an age such as `1.5d` in seconds, because the parser allows no fraction of a day or a week.
+fn fraction_in_seconds(text: &str) -> Option<String> {
     let (number, unit) = text.split_at(text.find(char::is_alphabetic)?);
     let hours = match unit.trim_end_matches(" ago").trim_end_matches('s') {
         "d" | "day" => 24.0,
@@ -36,7 +36,7 @@ fn fraction_in_hours(text: &str) -> Option<String> {
         _ => return None,
     };
     let number: f64 = number.trim_end().parse().ok().filter(|_| number.contains('.'))?;
-    Some(format!("{:.2}h", number * hours))
+    Some(format!("{:.4}s", number * hours * 3600.0))
 }
 
 /// Refuses what the parser would accept, but the user may have meant otherwise.
@@ -83,7 +83,7 @@ mod tests {
     #[test]
     fn an_unclear_age_is_refused() {
         let malformed =
-            ["", "7", "d", "-7d", "7dd", "7é", "1h30", "1m1h", "0.5s", "5ms", "1.h", "2026-12-03"];
+            ["", "7", "d", "-7d", "7dd", "7é", "1h30", "1m1h", "0.5s", "0.0001d", "5ms", "1.h", "2026-12-03"];
         let ambiguous = ["1.000h", "1,000h", "10:00:00"];
         let explained = [
             ("6M", "minutes or months"),

@@ -23,7 +23,7 @@ const INBOX_TABLES: &str = "postrider.inbox, postrider.inbox_deferred, postrider
     postrider.inbox_sequence, postrider.inbox_discarded_seq";
 /// The functions that they call.
 const INBOX_FUNCTIONS: &str = "postrider.inbox_retry, postrider.inbox_discard, postrider.inbox_prune, \
-    postrider.inbox_duplicate_window, postrider.inbox_resynchronise, postrider.inbox_rename_queue, \
+    postrider.inbox_duplicate_window, postrider.inbox_resynchronise, \
     postrider.inbox_horizon, postrider.inbox_key, postrider.inbox_stranded, postrider.inbox_schema_version";
 
 /// Runs statements in one database, or only prints them.

@@ -13,7 +13,7 @@ use postrider_service::output::{JsonArray, notice, print, suggest};
 use serde::Serialize;
 
 use crate::commands::exit_code;
-use crate::commands::inbox::NO_INBOX;
+use crate::commands::inbox::{NO_INBOX, server_of};
 use crate::queries;
 use crate::queries::inbox_rows::{InboxFilter, InboxRow};
 
@@ -80,7 +80,7 @@ impl InboxCheck {
             notice("postgres.url is not set, so the messages are not checked against an inbox");
             return Ok(Self { admin: None, consumer, unknown_consumer: false });
         }
-        let admin = Admin::connect(&crate::commands::server(config)?.allow_pooler()).await?;
+        let admin = Admin::connect(&server_of(config, consumer.as_deref())?).await?;
         if preflight::has_inbox(&admin).await? {
             let unknown_consumer = match &consumer {
                 Some(name) => queries::inbox_rows(&admin, &all_states(Some(name), None), 1).await?.is_empty(),
