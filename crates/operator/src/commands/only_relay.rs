@@ -2,6 +2,7 @@
 
 use postrider_postgres::preflight::recorded_relays::{RecordedRelay, RecordedRelays};
 use postrider_postgres::{Admin, TableName};
+use postrider_relay::ShellCommand;
 use postrider_service::config::{Config, ConfigError, Loaded, build};
 use postrider_service::output::notice;
 
@@ -30,12 +31,7 @@ pub async fn use_only_relay(command: &Command, loaded: &mut Loaded) -> Result<()
     let Some(relay) = Box::pin(only_relay(&loaded.config)).await else { return Ok(()) };
     if relay.slot != loaded.config.postgres.slot && is_meant(&relay, command, &loaded.config) {
         if applies_settings(command) {
-            return Err(ConfigError(format!(
-                "choose the relay: postgres.slot is not set, and this command depends on settings such as outbox.only and \
-                 prune.archive_table. Give --config with the file of {0}, the only relay of the database. If that has no \
-                 such settings, you can add --set postgres.slot={0} instead",
-                relay.slot
-            )));
+            return Err(ask_for_configuration(&relay));
         }
         notice(&format!(
             "postgres.slot is not set, so this applies to {}, the only relay of the database",
@@ -57,6 +53,18 @@ fn applies_settings(command: &Command) -> bool {
         Command::Scheduled(Scheduled::Remap { .. }) | Command::Consumers(Consumers::Start(_)) => true,
         _ => false,
     }
+}
+
+fn ask_for_configuration(RecordedRelay { slot, publication, .. }: &RecordedRelay) -> ConfigError {
+    let mut options = ShellCommand::new("--set").argument(&format!("postgres.slot={slot}"));
+    if let Some(publication) = publication {
+        options = options.option("--set", &format!("postgres.publication={publication}"));
+    }
+    ConfigError(format!(
+        "choose the relay: postgres.slot is not set, and this command depends on settings such as outbox.only and \
+         prune.archive_table. Give --config with the file of {slot}, the only relay of the database. If it has no such \
+         settings, you can instead add: {options}"
+    ))
 }
 
 /// The command itself reports a failure to connect or to read.

@@ -1,6 +1,6 @@
 //! A command that is given only the database's URL uses its only relay, whatever that is called.
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 use testenv::Source;
 use testenv::relay::Program;
 
@@ -23,9 +23,11 @@ async fn give_only_the_url(source: Source) -> Result<()> {
     }
     // Without the relay's filter and archive, these could send or delete the wrong rows.
     for line in ["replay --all", "prune --older-than 7d --yes", "erase --aggregate order/1 --yes"] {
-        expect_notice(&bare, line, 2, &format!("--set postgres.slot={}", env.name())).await?;
+        expect_notice(&bare, line, 2, "Give --config").await?;
     }
-    expect(&bare.clone().set("postgres.slot", env.name()), "prune --older-than 7d --dry-run", 0).await?;
+    let (_, refusal) = expect(&bare, "prune --older-than 7d --yes", 2).await?;
+    let options = refusal.lines().find_map(|line| line.split_once("add: ")).context("find the options")?.1;
+    expect(&bare, &format!("prune --older-than 7d --yes {}", options.replace('\'', "")), 0).await?;
     expect_notice(&bare, &format!("find --id {id}"), 0, "pending").await?;
     let with_broker =
         bare.clone().set("rabbitmq.url", env.scope.amqp_url()).set("rabbitmq.exchange", env.name());
