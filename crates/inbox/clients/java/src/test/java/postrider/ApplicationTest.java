@@ -161,7 +161,13 @@ class ApplicationTest {
             met.incrementAndGet();
         };
         var worker = new AtomicInteger();
-        onWorkers(2, () -> worker.getAndIncrement() == 0 ? processor.runDue(meet) : processor.process(message(1), meet));
+        onWorkers(2, () -> {
+            if (worker.getAndIncrement() == 0) {
+                processor.runDue(meet);
+            } else {
+                processor.process(message(1), meet);
+            }
+        });
         assertEquals(2, met.get());
     }
 
