@@ -23,6 +23,9 @@ use crate::output::table::count;
 /// An inbox is kept this much longer than the outbox, so that it still has every event that the next run compares.
 const INBOX_MARGIN: Duration = Duration::from_hours(48);
 
+/// How far another relay's comparison may be behind before that is reported. A nightly job is up to a day behind.
+const CHECK_DELAY_MAX: Duration = Duration::from_hours(48);
+
 /// Reads the times before which rows are old and before which they are compared. $1 is the retention period in seconds.
 /// A daily partition is dropped whatever the due times of its rows, so there the timers that have fired since are compared too.
 const PERIOD: &str = "
@@ -85,7 +88,7 @@ pub async fn clear(
     let slot = &config.postgres.slot;
     let other_relays = RecordedRelays::read(admin, target).await?.other_readers(slot);
     for consumer in consumers::foreign(admin, &other_relays).await? {
-        clearance.wait_for(&consumer);
+        clearance.wait_for(&consumer, older_than);
     }
     if sections.is_empty() {
         return Ok(clearance);
@@ -128,14 +131,29 @@ impl Clearance {
 
     /// Keeps the rows that another relay has not yet found in its consumer's inbox. The longer retention period also covers
     /// the rows that have an earlier event time, but were written or fell due later.
-    fn wait_for(&mut self, Foreign { slot, name, complete_until, holds_back }: &Foreign) {
+    fn wait_for(
+        &mut self,
+        Foreign { slot, name, complete_until, holds_back }: &Foreign,
+        requested: Duration,
+    ) {
         let (until_us, age) = complete_until.unwrap_or_default();
         self.keep_from(until_us);
         self.retention.older_than = self.retention.older_than.max(age);
-        let hold = holds_back.as_deref().or(complete_until.is_none().then_some("has not been checked yet"));
-        self.held_by.extend(hold.map(|hold| {
-            format!("the consumer {name:?} of the relay {slot} {hold}: run postrider prune with that relay's configuration")
-        }));
+        let hold = match (holds_back, complete_until) {
+            (Some(hold), _) => hold.clone(),
+            (None, None) => "has not been checked yet".to_owned(),
+            (None, Some(_)) if age > requested + CHECK_DELAY_MAX => {
+                format!(
+                    "has been checked only for rows that are {} old",
+                    count(age.as_secs() / 86_400, "day")
+                )
+            }
+            (None, Some(_)) => return,
+        };
+        self.held_by.push(format!(
+            "the consumer {name:?} of the relay {slot} {hold}: prune at least daily with that relay's configuration too, and \
+             with the same age"
+        ));
     }
 
     /// The consumers whose inboxes may be pruned once the outbox has been pruned with the results `tables`.

@@ -10,7 +10,7 @@ use anyhow::{Context as _, bail};
 use postrider_postgres::connect::sqlstate::Operation;
 use postrider_postgres::consumers::{self, Description, Record};
 use postrider_postgres::preflight::{self, Intent};
-use postrider_postgres::{Admin, RelayTarget, Server, setup};
+use postrider_postgres::{Admin, Error, Reason, RelayTarget, Server, setup};
 use postrider_rabbitmq::{Declaration, Settings, Topology, TopologyObject, unbind_topology};
 use postrider_relay::{ShellCommand, rfc3339_us};
 use postrider_service::config::{Config, Consumer, build};
@@ -161,8 +161,15 @@ impl Run<'_> {
             return Ok(None);
         };
         let section = Described { consumer, since: None, is_started: true };
-        let found = compare_for_pruning(self.admin, self.config, &section, &self.until_now().await?).await?;
-        let start_us = found.first_handled_us.map_or(completed_us, |handled_us| handled_us.min(completed_us));
+        let period = self.until_now().await?;
+        let start_us = match compare_for_pruning(self.admin, self.config, &section, &period).await {
+            Ok(found) => {
+                found.first_handled_us.map_or(completed_us, |handled_us| handled_us.min(completed_us))
+            }
+            Err(error) if may_succeed_later(&error) => return Err(error),
+            // `prune` cannot compare such a table either, for example because its rows have no time.
+            Err(_) => completed_us,
+        };
         let start = rfc3339_us(start_us).context("format the start of the consumer")?;
         print(&format!("  verify and prune expect its events since {start}\n"))?;
         Ok(Some(start))
@@ -235,6 +242,14 @@ impl Run<'_> {
             }
         }
         Ok(None)
+    }
+}
+
+/// Whether the cause is an outage or a missing privilege.
+fn may_succeed_later(error: &anyhow::Error) -> bool {
+    match error.downcast_ref() {
+        Some(Error::Stop(problem)) => problem.reason == Reason::Rights,
+        other => other.is_some(),
     }
 }
 

@@ -83,3 +83,20 @@ async fn an_existing_queue_is_owed_the_backlog_with_which_it_began() -> Result<(
     queue.delete().await?;
     Queue::existing(&env.scope.amqp_url(), &format!("{name}.parked")).delete().await
 }
+
+#[tokio::test]
+async fn an_existing_queue_can_be_described_for_a_table_without_times() -> Result<()> {
+    let table = "create table events (id int primary key, aggregate_type text, aggregate_id text, event_type text, payload json)";
+    let env = TestEnv::with_tables("consumers timeless", table, &[("outbox.table", "events")]).await?;
+    let name = env.scope.named("billing");
+    expect(&env.admin, "init --inbox", 0).await?;
+    expect(&env.admin, &format!("queue declare {name} --bind order.*"), 0).await?;
+    env.execute(&format!("select postrider.inbox_claim('{name}', '1')")).await?;
+    let (program, _file) =
+        configured(&env.admin, &format!("[[consumer]]\nname = '{name}'\nbind = 'order.*'"))?;
+    ensure!(expect(&program, "consumers apply", 0).await?.0.contains("expect its events since"));
+    for suffix in ["", ".parked"] {
+        Queue::existing(&env.scope.amqp_url(), &format!("{name}{suffix}")).delete().await?;
+    }
+    Ok(())
+}

@@ -133,6 +133,9 @@ async fn prune_waits_for_the_consumer_of_another_relay() -> Result<()> {
     env.execute("drop trigger keep on postrider.outbox").await?;
     assert_eq!(env.text(ROWS).await?, "3 4");
     prune_until(&env, &other, "", 0).await?;
+
+    env.execute("update postrider.consumer set complete_until = now() - interval '10 days'").await?;
+    ensure!(expect(&other, PRUNE, 1).await?.1.contains("only for rows that are 10 days old"));
     delete_queues(&env).await
 }
 
