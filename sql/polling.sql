@@ -1057,10 +1057,12 @@ begin
     end if;
     for old in select * from postrider.capture_triggers(slot_name) where not inherited loop
         execute format('drop trigger %I on %s', old.name, old.relation::regclass);
-        -- A disabled guard harms nobody. It stays, so that init does not turn it on if it sets the relay up again.
-        if exists (select from pg_trigger where tgrelid = old.relation and tgname = guard and tgenabled in ('O', 'A')) then
-            execute format('drop trigger %I on %3$s; drop trigger if exists %2$I on %3$s', guard, note, old.relation::regclass);
-        end if;
+    end loop;
+    -- A disabled guard harms nobody. It stays, so that init does not turn it on if it sets the relay up again.
+    for old in select t.tgrelid::regclass as relation from pg_trigger t join pg_class c on c.oid = t.tgrelid
+        where t.tgname = guard and t.tgparentid = 0 and t.tgenabled in ('O', 'A') and pg_has_role(c.relowner, 'usage')
+    loop
+        execute format('drop trigger %I on %3$s; drop trigger if exists %2$I on %3$s', guard, note, old.relation);
     end loop;
     delete from postrider.relay where slot = slot_name and source = 'polling';
     delete from postrider.poller where slot = slot_name;

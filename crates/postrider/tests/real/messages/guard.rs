@@ -187,7 +187,11 @@ async fn a_polling_relay_takes_its_guard_along_when_it_is_removed() -> Result<()
         expect(&env.admin, &format!("init --source {source}"), 0).await?;
         expect_refusal(&env, change, "payload").await?;
     }
-    env.execute(&format!("select postrider.stop_polling('{}')", env.name())).await?;
+    let name = env.name();
+    env.execute(&format!(
+        "drop trigger postrider_capture_{name} on events; select postrider.stop_polling('{name}')"
+    ))
+    .await?;
     assert_eq!(
         env.text("select count(*)::text from pg_trigger where tgrelid = 'events'::regclass").await?,
         "0"
