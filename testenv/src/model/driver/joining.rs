@@ -21,7 +21,10 @@ use crate::{Sql, eventually};
 /// The events before the start. Every tenth is a customer's, for which the new consumer is not bound.
 const HISTORY: &str = "
 select count(postrider.emit(case when n % 10 = 0 then 'customer' else 'order' end, (n % 299)::text, 'changed', '{}'))
-from generate_series(1, 4000) n;
+from generate_series(1, 4000) n";
+
+/// These need a short transaction of their own, because a timer that is due at its commit cannot be replaced.
+const TIMERS: &str = "
 select postrider.schedule('order', '1', 'reminder', '{}', now() + interval '1 s', name => 'replaced');
 select postrider.schedule('order', '1', 'reminder', '{}', now() + interval '1 s', name => 'replaced');
 select postrider.schedule('order', '2', 'reminder', '{}', now() + interval '1 day')";
@@ -98,7 +101,9 @@ impl<'a> JoiningDriver<'a> {
         let mut relay = self.program(RELAY).run()?;
         relay.wait_ready(self.patience).await?;
         let old = [Consumer::start(&Queue::existing(self.amqp_url, &self.old)).await?];
-        self.clusters.connect(WRITER).await?.batch_execute(HISTORY).await?;
+        let writer = self.clusters.connect(WRITER).await?;
+        writer.batch_execute(HISTORY).await?;
+        writer.batch_execute(TIMERS).await?;
         let is_writing = Cell::new(true);
         let join = async {
             let is_exact = self.join(&mut relay).await?;
