@@ -17,7 +17,7 @@ use xtask::workspace;
 use binary::Binary;
 use tools::Tools;
 
-/// The largest allowed size of the stripped binary. With glibc, the binary has about 19 MB.
+/// The largest allowed size of the stripped binary. With glibc, the binary has about 20 MB.
 /// The purpose of the limit is to catch large accidental additions, such as leftover symbols.
 const BINARY_BYTES_MAX: u64 = 25_000_000;
 
