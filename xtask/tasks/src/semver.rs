@@ -19,7 +19,7 @@ use xtask::workspace;
 use crate::cargo_tool;
 
 /// The Git revision of the latest release.
-pub(crate) const RELEASE: &str = "5d92d50a";
+pub(crate) const RELEASE: &str = "c3791c52";
 /// Each version of the tool reads the rustdoc output of only a few Rust versions.
 const TOOL_VERSION: &str = "0.51.0";
 

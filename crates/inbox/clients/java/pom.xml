@@ -3,7 +3,7 @@
   <modelVersion>4.0.0</modelVersion>
   <groupId>postrider</groupId>
   <artifactId>postrider</artifactId>
-  <version>0.14.0</version>
+  <version>0.15.0</version>
   <description>Write outbox events and consume RabbitMQ messages idempotently with Postrider</description>
   <licenses>
     <license><name>MIT</name></license>

@@ -8,8 +8,8 @@ use anyhow::{Context as _, Result, ensure};
 use super::CRATE;
 
 /// The latest release.
-pub(crate) const COMMIT: &str = "5d92d50a";
-const VERSION: &str = "0.13.0";
+pub(crate) const COMMIT: &str = "c3791c52";
+const VERSION: &str = "0.14.0";
 
 thread_local! {
     static IS_SELECTED: Cell<bool> = const { Cell::new(false) };
