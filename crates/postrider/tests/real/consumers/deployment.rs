@@ -181,7 +181,7 @@ mod extended {
         let queue = Queue::existing(&admin, "billing");
         queue.bind("postrider", "bank.*").await?;
         ensure!(expect(&doctor, "doctor", 0).await?.0.contains("is also bound with \"bank.*\""));
-        queue.unbind("postrider", "order.*").await?;
+        queue.unbind("postrider", "order.#").await?;
         ensure!(expect(&doctor, "doctor", 1).await?.0.contains("is not bound to the exchange"));
 
         // One service can do nothing in the database of another.

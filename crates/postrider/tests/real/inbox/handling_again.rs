@@ -100,7 +100,7 @@ async fn the_events_of_a_period_are_handled_again_once_and_in_order() -> Result<
          create table handled (number serial, version text, aggregate_id text, label text)",
     )
     .await?;
-    expect(&env.admin, "queue declare reports --bind order.*", 0).await?;
+    expect(&env.admin, "queue declare reports --bind order.#", 0).await?;
     let urls = || Urls { broker: env.scope.amqp_url(), database: reports.admin_url() };
     let mut relay = env.start_relay().await?;
 
