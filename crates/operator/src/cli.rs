@@ -1,40 +1,36 @@
-//! Command-line arguments. The doc comments are the `--help` text and the source of `docs/cli.md`.
+//! The list of commands. Its doc comments, and those in each command's `arguments.rs`, are the `--help` text and the source of `docs/cli.md`.
 
-#![expect(missing_docs, reason = "a doc comment on a group of options would replace the help of its command")]
-
-mod consumers;
-mod events;
+pub(crate) mod dispatch;
 mod examples;
-mod inbox;
-mod parked;
-mod prune;
-mod quarantine;
-mod queue;
-mod recover;
-mod replay;
-mod tail;
-mod time;
+mod only_relay;
 
 use std::path::PathBuf;
 use std::time::Duration;
 
-use clap::builder::NonEmptyStringValueParser;
-use clap::{Args, Parser, Subcommand, ValueEnum};
+use clap::{Parser, Subcommand};
 use clap_complete::Shell;
-use postrider_postgres::{AdvanceTo, SlotOptions};
-use postrider_service::output::color::Color;
+use postrider_terminal::color::Color;
 
-pub use consumers::{ApplyArgs, Consumers, StartArgs};
-pub(crate) use events::{Erase, EventFilter, Find, Verify};
-pub use inbox::{Inbox, MessageSelection};
-pub use parked::{Parked, Selection};
-pub use prune::Prune;
-pub use quarantine::{ListArgs, Quarantine, RequestArgs, Scheduled};
-pub use queue::Queue;
-pub use recover::Recover;
-pub use replay::Replay;
-pub use tail::{Status, Tail};
-pub(crate) use time::Time;
+use crate::commands::config::arguments::ConfigArgs;
+use crate::commands::consumers::arguments::Consumers;
+use crate::commands::doctor::arguments::Doctor;
+use crate::commands::erase::arguments::Erase;
+use crate::commands::find::arguments::Find;
+use crate::commands::inbox::arguments::Inbox;
+use crate::commands::init::arguments::Init;
+use crate::commands::parked::arguments::Parked;
+use crate::commands::preview::arguments::Preview;
+use crate::commands::prune::arguments::Prune;
+use crate::commands::quarantine::arguments::Quarantine;
+use crate::commands::queue::arguments::Queue;
+use crate::commands::recover::arguments::Recover;
+use crate::commands::replay::arguments::Replay;
+use crate::commands::scheduled::arguments::Scheduled;
+use crate::commands::slot::arguments::SlotCommand;
+use crate::commands::sql::sql_file_names;
+use crate::commands::status::arguments::Status;
+use crate::commands::tail::arguments::Tail;
+use crate::commands::verify::arguments::Verify;
 
 /// Publishes events from a PostgreSQL outbox table to RabbitMQ
 #[derive(Debug, Parser)]
@@ -43,19 +39,19 @@ pub(crate) use time::Time;
 pub struct Cli {
     /// Read the configuration from this file instead of `POSTRIDER_CONFIG`
     #[arg(long, global = true, value_name = "FILE")]
-    pub config: Option<PathBuf>,
+    pub(crate) config: Option<PathBuf>,
     /// Set a configuration key, overriding the file and the environment (repeatable)
     #[arg(long, global = true, value_name = "SECTION.KEY=VALUE")]
-    pub set: Vec<String>,
+    pub(crate) set: Vec<String>,
     /// When to use colour in logs and tables: auto, always or never
     #[arg(long, global = true, value_name = "WHEN", default_value = "auto", hide_possible_values = true)]
-    pub color: Color,
+    pub(crate) color: Color,
     #[command(subcommand)]
-    pub command: Command,
+    pub(crate) command: Command,
 }
 
 #[derive(Debug, Subcommand)]
-pub enum Command {
+pub(crate) enum Command {
     /// Run the relay until it receives SIGTERM or SIGINT
     Run,
     /// Create or upgrade the schema, and create the publication and slot or the polling triggers
@@ -74,7 +70,7 @@ pub enum Command {
     Tail(Tail),
     /// List, create, drop or advance replication slots
     #[command(subcommand)]
-    Slot(Slot),
+    Slot(SlotCommand),
     /// Inspect, retry or discard events that could not be delivered
     #[command(subcommand)]
     Quarantine(Quarantine),
@@ -82,22 +78,9 @@ pub enum Command {
     #[command(subcommand)]
     Scheduled(Scheduled),
     /// Publish events from the outbox table again, with their original ids
-    #[group(skip)]
-    Replay {
-        /// Cancel all unfinished replays, so that their unsent events are dropped
-        #[arg(long, conflicts_with_all = ["queue", "exchange", "include_filtered", "dry_run", "id", "aggregate", "types", "since", "until", "all"])]
-        cancel: bool,
-        #[command(flatten)]
-        args: Replay,
-    },
+    Replay(Replay),
     /// Replace a lost replication slot or polling trigger, and publish the events that were missed
-    #[group(skip)]
-    Recover {
-        #[command(flatten)]
-        args: Recover,
-        #[command(flatten)]
-        output: Output,
-    },
+    Recover(Recover),
     /// Inspect and maintain the inbox and the deferred messages in a consumer's database
     #[command(subcommand)]
     Inbox(Inbox),
@@ -115,19 +98,7 @@ pub enum Command {
     /// Remove the data of events from the outbox and the quarantine, such as that of one person
     Erase(Erase),
     /// Print the effective configuration with passwords masked
-    Config {
-        /// Print a commented configuration file with the default values
-        #[arg(long)]
-        example: bool,
-        /// Print the settings that a preset applies
-        #[arg(long, value_name = "NAME", conflicts_with = "example")]
-        preset: Option<String>,
-        /// Inspect an existing table and print a configuration for it
-        #[arg(long, value_name = "NAME", conflicts_with_all = ["example", "preset"])]
-        from_table: Option<postrider_postgres::TableName>,
-        #[command(flatten)]
-        output: Output,
-    },
+    Config(ConfigArgs),
     /// Print a shell completion script
     Completions {
         /// The shell to generate the script for
@@ -149,7 +120,7 @@ pub enum Command {
 
 impl Command {
     /// The value of `--older-than`, if the command deletes data by it.
-    pub fn deletes_older_than(&self) -> Option<Duration> {
+    pub(crate) fn deletes_older_than(&self) -> Option<Duration> {
         match self {
             Self::Prune(Prune { older_than, .. }) | Self::Inbox(Inbox::Prune { older_than, .. }) => {
                 Some(*older_than)
@@ -158,195 +129,6 @@ impl Command {
             Self::Scheduled(Scheduled::Cancel { filter, .. }) => filter.to_query().older_than,
             _ => None,
         }
-    }
-}
-
-fn sql_file_names() -> clap::builder::PossibleValuesParser {
-    postrider_postgres::SQL_FILES.iter().map(|(name, _)| *name).into()
-}
-
-#[derive(Debug, Args)]
-#[expect(clippy::struct_excessive_bools, reason = "each is a flag of the command")]
-pub struct Init {
-    /// Print the SQL for missing or outdated objects without running it
-    #[arg(long)]
-    pub dry_run: bool,
-    /// Create or upgrade only the inbox tables and functions, for a consumer's database
-    #[arg(long, conflicts_with_all = ["wait", "no_failover", "existing"])]
-    pub(crate) inbox: bool,
-    /// Also create the relay, writer and operator roles, and grant their privileges
-    #[arg(long, conflicts_with = "inbox")]
-    pub(crate) roles: bool,
-    /// Where the relay gets its events, also while it runs (default: the current source, or wal)
-    #[arg(long, value_name = "wal|polling", conflicts_with = "inbox")]
-    pub(crate) source: Option<Source>,
-    /// What to do with rows that are already in the outbox (required if there are any, for a new relay that marks no rows)
-    #[arg(long, value_name = "publish|skip")]
-    pub(crate) existing: Option<Existing>,
-    /// Create tables and columns although another publication will send them to its subscribers
-    #[arg(long)]
-    pub(crate) subscribers_ready: bool,
-    /// List every table, function and grant instead of a summary
-    #[arg(long)]
-    pub(crate) verbose: bool,
-    #[command(flatten)]
-    pub(crate) creation: SlotCreation,
-    #[command(flatten)]
-    pub output: Output,
-}
-
-/// The values of `init --source`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub(crate) enum Source {
-    /// Read a logical replication slot
-    Wal,
-    /// Poll a table that triggers fill. Needs no server setting and works through a pooler
-    Polling,
-}
-
-/// What `init` does with rows that were committed before the slot was created.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub(crate) enum Existing {
-    /// Publish them before any new event. If this is interrupted, run it again to resume
-    Publish,
-    /// Do not publish them, and abandon an interrupted `--existing publish`
-    Skip,
-}
-
-/// Options of the commands that submit a request to the running relay.
-#[derive(Clone, Copy, Debug, Args)]
-pub(crate) struct WaitArgs {
-    /// How long to wait for the result
-    #[arg(long, value_name = "SECONDS", default_value_t = 60, value_parser = time::seconds)]
-    wait: u64,
-    /// Submit the request and exit without waiting for the result
-    #[arg(long, conflicts_with = "wait")]
-    no_wait: bool,
-}
-
-impl WaitArgs {
-    /// Returns `None` for `--no-wait`.
-    pub(crate) fn limit(self) -> Option<Duration> {
-        (!self.no_wait).then(|| Duration::from_secs(self.wait))
-    }
-}
-
-/// Options of the commands that create a slot.
-#[derive(Clone, Copy, Debug, Args)]
-pub struct SlotCreation {
-    /// How long to wait for open transactions that block the creation of the slot
-    #[arg(long, value_name = "SECONDS", default_value_t = 60, value_parser = time::seconds)]
-    wait: u64,
-    /// Create the slot without the `failover` option of PostgreSQL 17 and later
-    #[arg(long)]
-    no_failover: bool,
-}
-
-impl SlotCreation {
-    pub(crate) fn options(self) -> SlotOptions {
-        SlotOptions { wait: Duration::from_secs(self.wait), failover: !self.no_failover }
-    }
-}
-
-#[derive(Clone, Copy, Debug, Default, Args)]
-pub struct Output {
-    /// Print the result as JSON
-    #[arg(long)]
-    pub json: bool,
-}
-
-#[derive(Clone, Copy, Debug, Args)]
-pub struct Preview {
-    /// How many of the most recently written rows to read from each table
-    #[arg(long, value_name = "ROWS", default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=10_000))]
-    pub(crate) limit: u32,
-    /// Also print the message bodies
-    #[arg(long)]
-    pub(crate) payload: bool,
-    #[command(flatten)]
-    pub(crate) output: Output,
-}
-
-#[derive(Clone, Copy, Debug, Args)]
-pub struct Doctor {
-    #[command(flatten)]
-    pub(crate) output: Output,
-    /// Print the suggested fixes as a psql script, without applying them
-    #[arg(long, conflicts_with = "json")]
-    pub(crate) fix: bool,
-}
-
-#[derive(Debug, Subcommand)]
-pub enum Slot {
-    /// List the replication slots of the server
-    List(Output),
-    /// Create a slot and record its identity for the relay
-    Create {
-        /// The slot name (default: `postgres.slot`)
-        name: Option<String>,
-        #[command(flatten)]
-        creation: SlotCreation,
-        #[command(flatten)]
-        output: Output,
-    },
-    /// Accept an existing slot after an upgrade, a restore or a manual change
-    Adopt {
-        /// The slot name (default: `postgres.slot`)
-        name: Option<String>,
-        /// Confirm that the slot should be used as it is
-        #[arg(long)]
-        yes: bool,
-        #[command(flatten)]
-        output: Output,
-    },
-    /// Drop a slot, including the events it has not delivered
-    Drop {
-        /// The slot name (default: `postgres.slot`)
-        name: Option<String>,
-        /// Confirm that undelivered events may be lost
-        #[arg(long)]
-        yes: bool,
-        #[command(flatten)]
-        output: Output,
-    },
-    /// Move a slot forward, skipping the events before the new position
-    Advance {
-        /// The slot name (default: `postgres.slot`)
-        name: Option<String>,
-        /// An LSN such as 0/16B3748, or `end` for the current end of the WAL
-        #[arg(long, value_name = "LSN|end", value_parser = advance_to)]
-        to: AdvanceTo,
-        /// Confirm that the skipped events will not be delivered
-        #[arg(long)]
-        yes: bool,
-        #[command(flatten)]
-        output: Output,
-    },
-    /// Delete the record and the stored events of a dropped slot, so that prune stops keeping rows for it
-    Forget {
-        /// The slot name (default: `postgres.slot`)
-        name: Option<String>,
-        /// Confirm that the events it has not delivered will not be recovered
-        #[arg(long)]
-        yes: bool,
-    },
-}
-
-/// Parses the argument of `slot advance --to`.
-fn advance_to(text: &str) -> Result<AdvanceTo, postrider_relay::LsnError> {
-    if text == "end" { Ok(AdvanceTo::End) } else { text.parse().map(AdvanceTo::Lsn) }
-}
-
-/// Rejects an empty name or id, which usually comes from an unset shell variable.
-fn non_empty() -> NonEmptyStringValueParser {
-    NonEmptyStringValueParser::new()
-}
-
-fn amqp_name(text: &str) -> Result<String, &'static str> {
-    if (1..=255).contains(&text.len()) {
-        Ok(text.to_owned())
-    } else {
-        Err("expected a name of 1 to 255 bytes")
     }
 }
 

@@ -18,20 +18,22 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use postrider_lookup::running_relay::Unacknowledged;
 use postrider_postgres::Inspection;
 use postrider_postgres::marking::Unmarked;
 use postrider_postgres::preflight::tables;
 use postrider_relay::{Lsn, NotReadyReason, Snapshot};
 use tokio::sync::watch;
 
+use self::history::{History, Point};
+use self::rate::Rate;
 use crate::events::Events;
+
 pub use crate::health::anonymous::NAMES_HIDDEN;
-use crate::health::history::{History, Point};
 pub use crate::health::limiting::LimitingAggregate;
 pub use crate::health::paused::Paused;
-use crate::health::rate::Rate;
 pub use crate::health::source::{Pending, Source};
-pub use crate::health::unacknowledged::Unacknowledged;
+pub(crate) use crate::health::unacknowledged::unacknowledged;
 pub use crate::health::undelivered::{DeliveryState, Failing, Undelivered, blames_exchange};
 pub(crate) use crate::health::waiting::{Scheduled, Spilled, Waiting};
 

@@ -20,21 +20,18 @@ use axum::extract::{Query, RawQuery, State};
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
-use reqwest::RequestBuilder;
+use postrider_config::{Config, ConfigError};
 use serde::{Deserialize, Serialize};
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-use crate::config::{Config, ConfigError, Http};
+use self::admission::{Admission, Audience};
+use self::connections::Timeouts;
+use self::page::Page;
+use self::status::Status;
 use crate::health::{HealthState, NotReady};
-use crate::http::page::Page;
-use crate::http::status::Status;
-use crate::http_client;
 use crate::metrics::Metrics;
-
-use admission::{Admission, Audience};
-use connections::Timeouts;
 
 /// How long shutdown waits for clients to accept the responses in progress.
 const FINISH_TIMEOUT: Duration = Duration::from_secs(1);
@@ -204,23 +201,4 @@ fn json(code: StatusCode, page: &impl Serialize) -> Response {
     let mut text = serde_json::to_string(page).expect("all map keys are strings");
     text.push('\n');
     (code, [(header::CONTENT_TYPE, "application/json")], text).into_response()
-}
-
-const FETCH_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// Fetches `path` from a running relay, using the configured token. Returns the status code and the body.
-pub async fn fetch(http: &Http, address: &str, path: &str) -> std::io::Result<(u16, String)> {
-    let request = request(http, address, path)?;
-    let exchange = async {
-        let response = http_client::send(request).await?;
-        Ok((response.status().as_u16(), http_client::text(response).await?))
-    };
-    tokio::time::timeout(FETCH_TIMEOUT, exchange).await?
-}
-
-/// A request for `path` to the relay at `address`. It carries the current token if `http.token_file` is set.
-pub fn request(http: &Http, address: &str, path: &str) -> std::io::Result<RequestBuilder> {
-    let request = http_client::client(None)?.get(format!("http://{address}{path}"));
-    let Some(file) = &http.token_file else { return Ok(request) };
-    Ok(request.bearer_auth(admission::load_token(file)?.expose()))
 }

@@ -8,18 +8,20 @@ pub mod recent;
 use std::io::Write;
 use std::os::unix::fs::MetadataExt as _;
 
+use postrider_config::log_level::directives;
+use postrider_config::{Log, LogFormat};
+use postrider_terminal as output;
+use postrider_terminal::progress::Stderr;
 use tracing::level_filters::LevelFilter;
 use tracing::{Level, Metadata, Subscriber};
-use tracing_subscriber::filter::{Targets, filter_fn};
+use tracing_subscriber::Layer;
+use tracing_subscriber::filter::filter_fn;
 use tracing_subscriber::fmt::MakeWriter;
 use tracing_subscriber::prelude::*;
+use tracing_subscriber::registry;
 use tracing_subscriber::registry::LookupSpan;
-use tracing_subscriber::{Layer, registry};
 
-use crate::config::{Log, LogFormat};
-use crate::logs::recent::Recent;
-use crate::output;
-use crate::output::progress::Stderr;
+use self::recent::Recent;
 
 /// Installs the global subscriber. Returns the buffer of recent warnings and errors, which ignores
 /// `log.level`.
@@ -83,11 +85,6 @@ impl Write for Line {
     }
 }
 
-/// Validates `log.level`: a level, optionally with `target=level` overrides.
-pub(crate) fn check(level: &str) -> Result<(), String> {
-    directives(level).map(|_| ())
-}
-
 /// Builds the formatting layer. The journal adds its own timestamps, so it does not need ours.
 fn layer<S, W>(log: &Log, writer: W, timestamps: bool) -> impl Layer<S>
 where
@@ -108,35 +105,6 @@ where
 
 fn allowed(metadata: &Metadata<'_>) -> bool {
     *metadata.level() <= ceiling(metadata.target())
-}
-
-/// Dependencies that are silenced by default because we log their errors where we handle them.
-const QUIET: [&str; 2] = ["lapin", "async_rs"];
-
-fn directives(text: &str) -> Result<Targets, String> {
-    let mut own = None;
-    let mut overrides = Vec::new();
-    for word in text.split(',').map(str::trim) {
-        match word.split_once('=') {
-            Some((target, level)) => overrides.push((target, level_of(level)?)),
-            None => own = Some(level_of(word)?),
-        }
-    }
-    let own = own.ok_or_else(|| "the level itself is missing".to_owned())?;
-    let targets = Targets::new().with_default(own.min(LevelFilter::WARN)).with_target("postrider", own);
-    Ok(targets.with_targets(QUIET.map(|target| (target, LevelFilter::OFF))).with_targets(overrides))
-}
-
-fn level_of(word: &str) -> Result<LevelFilter, String> {
-    Ok(match word.to_ascii_lowercase().as_str() {
-        "off" => LevelFilter::OFF,
-        "error" => LevelFilter::ERROR,
-        "warn" => LevelFilter::WARN,
-        "info" => LevelFilter::INFO,
-        "debug" => LevelFilter::DEBUG,
-        "trace" => LevelFilter::TRACE,
-        _ => return Err(format!("{word:?} is not a log level")),
-    })
 }
 
 /// The most verbose level at which `target` logs nothing sensitive.

@@ -14,23 +14,24 @@ use std::process::ExitCode;
 use std::sync::Arc;
 
 use anyhow::Context as _;
+use postrider_config::{Loaded, build};
 use postrider_postgres::{Admin, Error, Server};
+use postrider_terminal::signals::Signals;
 use tracing::{error, info, warn};
 
-use crate::config::{Loaded, build};
-use crate::consumers::pruning::Compare;
+use self::main_loop::{Exit, MainLoop};
+use self::source::recorded::RecordedSource;
+use self::systemd::Notifier;
 use crate::health::{HealthState, Source};
 use crate::http;
 use crate::http::page::Page;
 use crate::logs::recent::Recent;
 use crate::metrics::Metrics;
-use crate::run::main_loop::{Exit, MainLoop};
-use crate::run::source::recorded::RecordedSource;
-use crate::run::systemd::Notifier;
-use crate::signals::Signals;
+
+pub use maintenance::Pruning;
 
 /// Runs the relay until it receives a signal or meets a problem that needs an operator.
-pub async fn run(loaded: Loaded, recent: Recent, compare: Compare) -> anyhow::Result<ExitCode> {
+pub async fn run(loaded: Loaded, recent: Recent) -> anyhow::Result<ExitCode> {
     let page = Page::new(&loaded, recent);
     let config = loaded.config;
     let server = build::server(&config)?;
@@ -39,8 +40,13 @@ pub async fn run(loaded: Loaded, recent: Recent, compare: Compare) -> anyhow::Re
     let metrics = Arc::new(Metrics::new(&config.postgres.slot));
     metrics.set_database(&server);
     let source = RecordedSource::new(&config, &health_state, &metrics)?;
-    let main_loop =
-        MainLoop::new(&config, source, Arc::clone(&health_state), Arc::clone(&metrics), Some(compare))?;
+    let main_loop = MainLoop::new(
+        &config,
+        source,
+        Arc::clone(&health_state),
+        Arc::clone(&metrics),
+        Pruning::AsConfigured,
+    )?;
     // Bind before touching the slot: a port in use usually means that a second relay was started by mistake.
     let http_server = http::listen(&config, Arc::clone(&health_state), Arc::clone(&metrics), page).await?;
     let canary = canary::start(&config, &server, &health_state, &metrics)?;

@@ -1,4 +1,5 @@
-//! Finds import cycles between the files of a crate, and imports against the order of its folders.
+//! Finds import cycles between the files of a crate, imports against the order of its folders, and imports between
+//! the commands.
 //!
 //! An import depends on the module that its path names and, for a re-export, also on the defining module.
 //! Imports from a file's ancestor modules are ignored.
@@ -15,6 +16,9 @@ type Module = Vec<String>;
 
 /// The longest chain of re-exports that is followed.
 const STEPS: usize = 8;
+
+/// The file whose modules may not import each other.
+const COMMANDS: &str = "crates/operator/src/commands.rs";
 
 /// Describes each cycle and each misdirected import in `files`, which maps paths to source text.
 pub(super) fn violations(files: &BTreeMap<String, String>) -> Vec<String> {
@@ -98,7 +102,22 @@ impl Tree {
                 }
             }
         }
+        violations.extend(self.imports_between_commands(&edges));
         violations
+    }
+
+    fn imports_between_commands(&self, edges: &BTreeMap<&Module, BTreeSet<&Module>>) -> Vec<String> {
+        let Some((parent, _)) = self.files.iter().find(|(_, (path, _))| path == COMMANDS) else {
+            return Vec::new();
+        };
+        let command = |module: &Module| module.strip_prefix(&parent[..])?.first().cloned();
+        let describe = |(&module, targets): (&&Module, &BTreeSet<&Module>)| {
+            let own = command(module)?;
+            let other = targets.iter().filter_map(|target| command(target)).find(|other| *other != own)?;
+            let path = &self.files[module].0;
+            Some(format!("{path} imports the command {other}; move what both need into a shared module"))
+        };
+        edges.iter().filter_map(describe).collect()
     }
 
     /// The modules that `module` imports, excluding its ancestors.
@@ -201,6 +220,24 @@ mod tests {
         check(
             &files("use super::b::B;", ""),
             &["c/src/m/a.rs imports m::b, which comes later in the order of folders"],
+        );
+    }
+
+    #[test]
+    fn no_command_imports_another() {
+        let files = [
+            ("lib.rs", "mod commands; mod shared;"),
+            ("shared.rs", ""),
+            ("commands.rs", "mod find; mod verify;"),
+            ("commands/find/mod.rs", "mod page; use self::page::Page; use crate::shared::Table;"),
+            ("commands/find/page.rs", ""),
+            ("commands/verify/mod.rs", "use super::find::page::Page;"),
+        ];
+        let files = files.map(|(path, text)| (format!("crates/operator/src/{path}"), text.to_owned()));
+        let found = violations(&files.into());
+        assert!(
+            matches!(&found[..], [one] if one.contains("verify/mod.rs imports the command find")),
+            "{found:?}"
         );
     }
 

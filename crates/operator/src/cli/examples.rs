@@ -15,7 +15,7 @@ const EXAMPLES: [(&str, &[&str]); 19] = [
         &[
             "verify",
             "verify --consumer billing --repair",
-            "verify --consumer audit --bind 'order.*' --inbox-url postgres://ops@db2/audit",
+            "verify --consumer audit --bind 'order.#' --inbox-url postgres://ops@db2/audit",
         ],
     ),
     ("tail", &["tail --aggregate order/42"]),
@@ -46,7 +46,7 @@ const EXAMPLES: [(&str, &[&str]); 19] = [
     ),
     ("parked", &["parked list --queue billing.parked", "parked retry --queue billing.parked --all"]),
     ("consumers", &["consumers apply --admin postgres --operator ops", "consumers start analytics"]),
-    ("queue", &["queue declare billing --bind 'order.*'"]),
+    ("queue", &["queue declare billing --bind 'order.#'"]),
     ("prune", &["prune --older-than 7d --dry-run"]),
     ("erase", &["erase --aggregate customer/42 --yes"]),
     ("config", &["config --example", "config --from-table public.outbox"]),

@@ -1,7 +1,7 @@
 //! The order and content of findings. The binary's tests cover each finding and its fix.
 
 use anyhow::Result;
-use postrider_operator::diagnosis;
+use postrider_operator::diagnose;
 use postrider_postgres::{FindingCode, Reason, Severity, setup};
 
 use crate::support::{TestEnv, options, start};
@@ -12,7 +12,7 @@ const COLUMNS: &[&str] = &["id", "aggregate_type", "aggregate_id", "event_type",
 async fn a_fatal_problem_is_listed_first_with_its_fix() -> Result<()> {
     let env = TestEnv::ready("doctor_stop").await?;
     env.execute("drop publication postrider").await?;
-    let findings = diagnosis::doctor(&env.admin().await?, &env.target, COLUMNS, true).await?;
+    let findings = diagnose(&env.admin().await?, &env.target, COLUMNS, true).await?;
     let finding = &findings[0];
     assert_eq!(
         (finding.cause, finding.severity),

@@ -3,16 +3,15 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use postrider_operator::queries;
-use postrider_operator::queries::inbox_rows::InboxFilter;
+use postrider_operator::{InboxFilter, inbox_rows};
 use postrider_postgres::prune::prune_inbox;
 use postrider_postgres::{Prunable, prune, setup};
 
 use crate::support::TestEnv;
 
-const LIST: &str = include_str!("../../../operator/src/queries/inbox_rows/oldest_first.sql");
-const BY_ID: &str = include_str!("../../../operator/src/queries/inbox_rows/by_id.sql");
-const DEFERRED: &str = include_str!("../../../operator/src/queries/deferred/oldest_first.sql");
+const LIST: &str = include_str!("../../../operator/src/inboxes/rows/oldest_first.sql");
+const BY_ID: &str = include_str!("../../../operator/src/inboxes/rows/by_id.sql");
+const DEFERRED: &str = include_str!("../../../operator/src/inboxes/deferred/oldest_first.sql");
 
 /// Each consumer has completed its share of the rows in the last 60 days. The table has no statistics.
 async fn inbox(name: &str, rows: u32, consumers: u32) -> Result<TestEnv> {
@@ -104,8 +103,7 @@ async fn deferred_messages_are_selected_by_index() -> Result<()> {
 async fn the_oldest_rows_of_all_consumers_are_listed_and_pruned() -> Result<()> {
     let env = inbox("inbox_oldest", 12_000, 3).await?;
     let listed =
-        queries::inbox_rows(&env.owner, &InboxFilter { completed: true, ..InboxFilter::default() }, 50)
-            .await?;
+        inbox_rows(&env.owner, &InboxFilter { completed: true, ..InboxFilter::default() }, 50).await?;
     let ids: Vec<_> = listed.into_iter().map(|row| row.message_id).collect();
     assert_eq!(ids, (1..=50).map(|n| format!("E-{n}")).collect::<Vec<_>>());
 

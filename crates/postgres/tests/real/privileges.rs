@@ -3,8 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Result, bail, ensure};
-use postrider_operator::queries::inbox_rows::InboxFilter;
-use postrider_operator::{diagnosis, queries};
+use postrider_operator::{InboxFilter, diagnose, inbox_discard, inbox_records, inbox_retry, inbox_rows};
 use postrider_postgres::{
     Admin, Error, FatalProblem, Prunable, Reason, RelayTarget, Server, TableName, preflight, prune, setup,
 };
@@ -41,16 +40,16 @@ impl InboxCommand {
         assert!(preflight::has_inbox(admin).await?, "the inbox exists");
         let any = InboxFilter::default();
         match self {
-            InboxCommand::List => assert_eq!(queries::inbox_rows(admin, &any, 10).await?.len(), 1),
+            InboxCommand::List => assert_eq!(inbox_rows(admin, &any, 10).await?.len(), 1),
             InboxCommand::ListId => {
                 let of_id = InboxFilter { message_id: Some("E-1".to_owned()), ..any };
-                assert_eq!(queries::inbox_rows(admin, &of_id, 10).await?.len(), 1);
+                assert_eq!(inbox_rows(admin, &of_id, 10).await?.len(), 1);
             }
             InboxCommand::Show => {
-                assert_eq!(queries::inbox_records(admin, "worker", "E-1", None).await?.len(), 1);
+                assert_eq!(inbox_records(admin, "worker", "E-1", None).await?.len(), 1);
             }
-            InboxCommand::Retry => assert!(!queries::inbox_retry(admin, "worker", "", "E-2").await?),
-            InboxCommand::Discard => assert!(!queries::inbox_discard(admin, "worker", "", "E-2").await?),
+            InboxCommand::Retry => assert!(!inbox_retry(admin, "worker", "", "E-2").await?),
+            InboxCommand::Discard => assert!(!inbox_discard(admin, "worker", "", "E-2").await?),
             InboxCommand::Prune => assert_eq!(prune::prune_inbox(admin, &old(false), &mut |_| {}).await?, 0),
             InboxCommand::PruneFailed => {
                 assert_eq!(prune::prune_inbox(admin, &old(true), &mut |_| {}).await?, 0);
@@ -236,8 +235,7 @@ async fn the_doctor_examines_a_table_in_a_schema_that_its_role_may_not_use() -> 
     env.execute("create schema shop; create table shop.events (aggregate_id text, gone int)").await?;
     env.execute("alter table shop.events drop column gone").await?;
     env.init().await?;
-    let findings =
-        diagnosis::doctor(&env.admin().await?, &env.target, &["aggregate_id", "gone"], true).await?;
+    let findings = diagnose(&env.admin().await?, &env.target, &["aggregate_id", "gone"], true).await?;
     let missing: Vec<_> = findings.iter().filter(|finding| finding.what.contains("has no column")).collect();
     ensure!(missing.len() == 1 && missing[0].what.contains("gone"), "{findings:?}");
     Ok(())

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use clap::Parser as _;
-use postrider_operator::cli::Cli;
+use postrider_operator::Cli;
 use pulldown_cmark::{Event, Options, Parser, Tag, TagEnd};
 
 use super::pages;

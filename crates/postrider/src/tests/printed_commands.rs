@@ -3,9 +3,9 @@
 use std::process::Command;
 
 use clap::CommandFactory as _;
-use postrider_operator::cli::Cli;
+use postrider_operator::Cli;
 use postrider_relay::{Quotes, ShellCommand};
-use postrider_service::output::suggest::{self, Events};
+use postrider_terminal::suggest::{self, Events};
 
 const VALUES: [&str; 20] = [
     "E-42",

@@ -1,13 +1,12 @@
 //! Generates the reference tables in `docs/` from the code, and checks that the committed pages are current.
 
 use clap::{Arg, Command, CommandFactory as _};
-use postrider_operator::cli::Cli;
-use postrider_operator::commands;
+use postrider_config as config;
+use postrider_lookup::running_relay::Unacknowledged;
+use postrider_operator::Cli;
+use postrider_operator::findings_reference;
 use postrider_relay::OutcomeKind;
-use postrider_service::config;
-use postrider_service::health::{
-    Health, HealthState, LimitingAggregate, Paused, Pending, Source, Unacknowledged, sample,
-};
+use postrider_service::health::{Health, HealthState, LimitingAggregate, Paused, Pending, Source, sample};
 use postrider_service::http::status::Status;
 use postrider_service::metrics::{Kind, METRICS};
 use serde_json::Value;
@@ -23,7 +22,7 @@ fn generated_pages_are_current() {
     for (name, generated) in [
         ("cli.md", cli_reference()),
         ("configuration.md", config::keys_reference()),
-        ("doctor.md", commands::findings_reference()),
+        ("doctor.md", findings_reference()),
         ("metrics.md", metrics_reference()),
     ] {
         let page = pages::read(name);

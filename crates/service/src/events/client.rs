@@ -3,11 +3,11 @@
 use std::io;
 use std::time::Duration;
 
+use postrider_lookup::http_client;
 use reqwest::{RequestBuilder, Response};
 use tokio::time::timeout;
 
 use super::KEEPALIVE_INTERVAL;
-use crate::http_client;
 
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The connection counts as dead after three missed keepalives.

@@ -1,11 +1,11 @@
 //! What fills the buffer while reading is paused, and the advice that `status`, the page and `doctor` give.
 
 use postrider_relay::{Reason, Relay};
+use postrider_terminal::table::{bytes, count, escape};
 use serde::{Deserialize, Serialize};
 
 use super::limiting::cut;
 use super::waiting::Spilled;
-use crate::output::table::{bytes, count, escape};
 
 /// The aggregate or route whose events keep the relay from reading others.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

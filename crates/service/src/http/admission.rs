@@ -1,7 +1,6 @@
 //! Rejects requests before routing. Only GET and HEAD without a body are accepted, and they must carry the
 //! token if `http.token_file` is set.
 
-use std::io;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -12,9 +11,9 @@ use axum::http::{HeaderMap, HeaderName, Method, Request, StatusCode};
 use axum::response::{IntoResponse as _, Response};
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
+use postrider_config::{ConfigError, Secret};
+use postrider_lookup::running_relay::{load_token, read_token};
 use tokio::sync::Mutex;
-
-use crate::config::{ConfigError, Secret};
 
 /// These paths need no token, because orchestrator probes send none and the responses reveal only the state.
 const PUBLIC_PATHS: [&str; 2] = ["/livez", "/readyz"];
@@ -117,23 +116,4 @@ fn constant_time_eq(presented: &[u8], token: &[u8]) -> bool {
     let differences =
         presented.iter().zip(token).fold(0, |found, (a, b)| std::hint::black_box(found | (a ^ b)));
     presented.len() == token.len() && differences == 0
-}
-
-/// Like [`read_token`], but an error names the key and the file.
-pub(super) fn load_token(path: &Path) -> io::Result<Secret> {
-    read_token(path).map_err(|error| {
-        io::Error::new(error.kind(), format!("read http.token_file {}: {error}", path.display()))
-    })
-}
-
-/// Reads and trims the token, which must be valid in a header (RFC 6750, section 2.1).
-fn read_token(path: &Path) -> io::Result<Secret> {
-    let text = postrider_credentials::read_text(path)?;
-    let token = text.trim();
-    if token.is_empty() || !token.bytes().all(|byte| byte.is_ascii_graphic()) {
-        let message =
-            "expected a token of visible ASCII characters without spaces; `openssl rand -hex 32` makes one";
-        return Err(io::Error::new(io::ErrorKind::InvalidData, message));
-    }
-    Ok(Secret::new(token))
 }

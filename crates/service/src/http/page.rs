@@ -16,18 +16,19 @@ use axum::http::{HeaderName, header};
 use axum::response::{Html, IntoResponse, Response};
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
+use postrider_config as config;
+use postrider_config::Loaded;
 use sha2::{Digest, Sha256};
 
-use crate::config::{self, Loaded};
-use crate::health::{HealthState, NAMES_HIDDEN, Source};
-use crate::logs::recent::{Recent, unix_s};
-use headline::Headline;
-use icons::icon;
-use labels::Severity;
-use markup::Markup;
-use sections::{
+use self::headline::Headline;
+use self::icons::icon;
+use self::labels::Severity;
+use self::markup::Markup;
+use self::sections::{
     figures, limiting_aggregate, paused, quarantine, recent_warnings, retries, time, versions, waiting,
 };
+use crate::health::{HealthState, NAMES_HIDDEN, Source};
+use crate::logs::recent::{Recent, unix_s};
 
 const STYLE: &str = include_str!("page/page.css");
 const SCRIPT: &str = include_str!("page/page.js");

@@ -1,5 +1,6 @@
 //! The JSON document served at `/status` and read by `postrider status`.
 
+use postrider_lookup::running_relay::Unacknowledged;
 use std::collections::BTreeMap;
 
 use postrider_postgres::marking::Unmarked;
@@ -7,7 +8,7 @@ use postrider_relay::{Broker, Lsn, Reason};
 use serde::{Deserialize, Serialize};
 
 use crate::health::{
-    Failing, HealthState, LimitingAggregate, Paused, Pending, Scheduled, SlotFigures, Spilled, Unacknowledged,
+    Failing, HealthState, LimitingAggregate, Paused, Pending, Scheduled, SlotFigures, Spilled,
 };
 
 /// The top-level object. Its keys are part of the manual.

@@ -4,12 +4,12 @@ mod anonymous;
 
 use std::path::PathBuf;
 
+use postrider_config::Sources;
 use postrider_relay::{Lsn, Outcome, OutcomeKind, Position};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 use super::*;
-use crate::config::Sources;
 use crate::health::Health;
 use crate::logs::recent::Recent;
 

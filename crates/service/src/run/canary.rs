@@ -6,13 +6,13 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use postrider_config::{Config, ConfigError, build};
 use postrider_postgres::{Admin, Server, source};
 use postrider_rabbitmq::CanaryQueue;
 use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval, sleep};
 use tracing::{info, warn};
 
-use crate::config::{Config, ConfigError, build};
 use crate::health::{HealthState, NotReady};
 use crate::metrics::Metrics;
 

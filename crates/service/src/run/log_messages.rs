@@ -7,9 +7,8 @@
 
 use postrider_rabbitmq::OutageKind;
 use postrider_relay::{HoldCause, Notice, Reason};
+use postrider_terminal::table::escape;
 use tracing::{info, warn};
-
-use crate::output::table::escape;
 
 /// What an operator can do about a route without a queue.
 fn unrouted_hint(exchange: &str, routing_key: &str) -> &'static str {

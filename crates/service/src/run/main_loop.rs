@@ -15,27 +15,26 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use futures_util::future::OptionFuture;
+use postrider_config::{Config, ConfigError, build};
 use postrider_postgres::{Error, FatalProblem, RelayTarget};
 use postrider_rabbitmq::{Event, Publisher, State};
 use postrider_relay::quarantine::task::{TaskId, TaskResult};
 use postrider_relay::{Frame, Now, Output, Relay};
+use postrider_terminal::signals::Signals;
+use postrider_terminal::table::escape;
 use tracing::{info, warn};
 
+use self::handover::Handover;
+use self::readiness::PUBLISH_EVERY;
+use self::session::{OpenSession, SessionEvent, SessionState};
+use self::standby_probe::StandbyProbe;
 use super::log_messages;
-use super::maintenance::Maintenance;
+use super::maintenance::{Maintenance, Pruning};
 use super::marking::route_guard::RouteGuard;
 use super::source::{EventSource, NoSession, SourceEvent};
-use crate::config::{Config, ConfigError, build};
-use crate::consumers::pruning::Compare;
 use crate::health::{HealthState, NotReady, SlotFigures, Source};
 use crate::metrics::{Metrics, Side};
-use crate::output::table::escape;
-use crate::signals::Signals;
 use crate::traces::Traces;
-use handover::Handover;
-use readiness::PUBLISH_EVERY;
-use session::{OpenSession, SessionEvent, SessionState};
-use standby_probe::StandbyProbe;
 
 /// The exit code after a second signal.
 const EXIT_INTERRUPTED: i32 = 130;
@@ -108,13 +107,13 @@ struct LastKnown {
 }
 
 impl<S: EventSource> MainLoop<S> {
-    /// Starts connecting to RabbitMQ. The source is not polled before [`Self::run`]. Without `compare`, nothing is pruned.
+    /// Starts connecting to RabbitMQ. The source is not polled before [`Self::run`].
     pub fn new(
         config: &Config,
         source: S,
         health_state: Arc<HealthState>,
         metrics: Arc<Metrics>,
-        compare: Option<Compare>,
+        pruning: Pruning,
     ) -> Result<Self, ConfigError> {
         let target = build::target(config)?;
         let publisher = build::publisher(config)?;
@@ -134,7 +133,7 @@ impl<S: EventSource> MainLoop<S> {
             broker: None,
             standby_probe,
             handover: Handover::new(config)?,
-            maintenance: Maintenance::new(config, target, Arc::clone(&health_state), &metrics, compare),
+            maintenance: Maintenance::new(config, target, Arc::clone(&health_state), &metrics, pruning),
             route_guard: None,
             health_state,
             metrics,

@@ -20,18 +20,26 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::{LocalBoxFuture, join, join5};
+use postrider_config::Config;
 use postrider_postgres::{RelayTarget, Server};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+use self::drop_watch::DropWatch;
+use self::filter_watch::FilterWatch;
+use self::monitor::Monitor;
 use super::marking::marker::MarkerTask;
-use crate::config::Config;
-use crate::consumers::pruning::Compare;
 use crate::health::HealthState;
 use crate::metrics::Metrics;
-use drop_watch::DropWatch;
-use filter_watch::FilterWatch;
-use monitor::Monitor;
+
+/// Whether the main loop deletes old rows. It does not while a command runs it.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Pruning {
+    /// It follows `prune.older_than`.
+    AsConfigured,
+    /// It deletes no row.
+    Off,
+}
 
 /// Starts the tasks of each session, and keeps what outlives them.
 pub(super) struct Maintenance {
@@ -57,8 +65,7 @@ struct Context {
     target: RelayTarget,
     health_state: Arc<HealthState>,
     metrics: Arc<Metrics>,
-    /// `None` in a command that runs the main loop, which then does not prune.
-    compare: Option<Compare>,
+    pruning: Pruning,
     next_prune: Cell<Instant>,
     /// The number of quarantined events according to the state machine; `None` until the session has loaded it.
     quarantine_total: watch::Sender<Option<u64>>,
@@ -70,7 +77,7 @@ impl Maintenance {
         target: RelayTarget,
         health_state: Arc<HealthState>,
         metrics: &Arc<Metrics>,
-        compare: Option<Compare>,
+        pruning: Pruning,
     ) -> Self {
         let (next_prune, quarantine_total) = (Cell::new(Instant::now()), watch::Sender::new(None));
         let marker = Rc::new(MarkerTask::new(config, &target, &health_state, metrics));
@@ -81,7 +88,7 @@ impl Maintenance {
             target,
             health_state,
             metrics: Arc::clone(metrics),
-            compare,
+            pruning,
             next_prune,
             quarantine_total,
         };

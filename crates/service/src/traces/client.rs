@@ -10,11 +10,11 @@ use hyper::{Request, Response};
 use opentelemetry_http::{HttpClient, HttpError};
 use parking_lot::Mutex;
 use postrider_credentials::{Roots, Trust};
+use postrider_lookup::http_client;
 use reqwest::RequestBuilder;
 use rustls::ClientConfig;
 
 use super::settings::Settings;
-use crate::http_client;
 
 #[derive(Debug)]
 pub(super) struct Client {

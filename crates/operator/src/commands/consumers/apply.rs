@@ -7,22 +7,23 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail};
+use postrider_config::{Config, Consumer, build};
+use postrider_lookup::consumers::{Described, described, description};
+use postrider_lookup::events::resolve_time;
+use postrider_lookup::pruning::lacking::{Period, compare_for_pruning};
 use postrider_postgres::connect::sqlstate::Operation;
 use postrider_postgres::consumers::{self, Description, Record};
 use postrider_postgres::preflight::{self, Intent};
 use postrider_postgres::{Admin, Error, Reason, RelayTarget, Server, setup};
 use postrider_rabbitmq::{Declaration, Settings, Topology, TopologyObject, unbind_topology};
 use postrider_relay::{ShellCommand, rfc3339_us};
-use postrider_service::config::{Config, Consumer, build};
-use postrider_service::consumers::pruning::Period;
-use postrider_service::consumers::{Described, described, description};
-use postrider_service::output::table::count;
-use postrider_service::output::{notice, print};
+use postrider_terminal::table::count;
+use postrider_terminal::{notice, print};
 
+use super::arguments::ApplyArgs;
 use super::{grants, permissions};
-use crate::cli::ApplyArgs;
-use crate::commands::{check_configuration, compare_for_pruning, queue, report_wait, server};
-use crate::queries;
+use crate::connection::{check_configuration, report_wait, server};
+use crate::queues::{self, bound_to};
 
 /// Reads when the consumer $1 completed its oldest message, in microseconds since the Unix epoch.
 const FIRST_COMPLETION: &str = "
@@ -100,9 +101,9 @@ impl Run<'_> {
         {
             Box::pin(self.require_complete(consumer, record)).await?;
         }
-        let declarations = queue::declare(&settings, &topology, dry_run).await?;
+        let declarations = queues::declare(&settings, &topology, dry_run).await?;
         for declaration in &declarations {
-            print(&format!("  {}: {}\n", declaration.object, queue::state(declaration, dry_run)))?;
+            print(&format!("  {}: {}\n", declaration.object, queues::state(declaration, dry_run)))?;
         }
         if let Some(record) = record {
             self.unbind_removed(&record.description, &wanted).await?;
@@ -176,7 +177,7 @@ impl Run<'_> {
     }
 
     async fn until_now(&self) -> anyhow::Result<Period> {
-        let until = queries::resolve_time(self.admin, "now", 0).await?.map_err(anyhow::Error::msg)?;
+        let until = resolve_time(self.admin, "now", 0).await?.map_err(anyhow::Error::msg)?;
         Ok(Period { until, cutoff_us: i64::MAX })
     }
 
@@ -214,14 +215,13 @@ impl Run<'_> {
             ));
             return Ok(());
         }
-        let settings = queue::bound_to(self.broker.clone(), before.exchange.as_deref())?;
-        let has_moved =
-            settings.exchange != queue::bound_to(self.broker.clone(), now.exchange.as_deref())?.exchange;
+        let settings = bound_to(self.broker.clone(), before.exchange.as_deref())?;
+        let has_moved = settings.exchange != bound_to(self.broker.clone(), now.exchange.as_deref())?.exchange;
         let is_removed = |pattern: &&String| has_moved || !now.bindings.contains(pattern);
         let topology = Topology {
             queue: before.queue.clone(),
             patterns: before.bindings.iter().filter(is_removed).cloned().collect(),
-            partitions: queue::partitions(self.config, before.partitions, Some(""))?,
+            partitions: queues::partitions(self.config, before.partitions, Some(""))?,
         };
         if !topology.patterns.is_empty() && !self.args.dry_run {
             Box::pin(unbind_topology(&settings, &topology)).await?;
@@ -238,7 +238,7 @@ impl Run<'_> {
         for table in self.target.tables() {
             let any_row = format!("select from {table} limit 1");
             if self.admin.exists("look for events", Operation::Operate, &any_row, &[]).await? {
-                return Ok(queries::resolve_time(self.admin, "now", 0).await?.ok());
+                return Ok(resolve_time(self.admin, "now", 0).await?.ok());
             }
         }
         Ok(None)

@@ -3,14 +3,14 @@
 //! A login is created only if the configuration names it and it does not exist. No password is ever changed.
 
 use anyhow::bail;
+use postrider_config::{Config, Consumer, build};
 use postrider_postgres::connect::roles::{CONSUMER, OPERATOR, RELAY, RoleNames};
 use postrider_postgres::connect::sqlstate::Operation;
 use postrider_postgres::sql::quote::quoted;
 use postrider_postgres::{Admin, RelayTarget, Server, TableName, literal};
-use postrider_service::config::{Config, Consumer, build};
-use postrider_service::output::{notice, print};
+use postrider_terminal::{notice, print};
 
-use crate::cli::ApplyArgs;
+use super::arguments::ApplyArgs;
 
 const WHAT: &str = "grant the privileges";
 

@@ -6,11 +6,11 @@
 use std::collections::BTreeMap;
 
 use anyhow::{Context as _, bail};
+use postrider_config::{Config, ConfigError, Consumer, build};
+use postrider_lookup::http_client::management::Management;
 use postrider_rabbitmq::{Endpoint, Settings};
 use postrider_relay::ShellCommand;
-use postrider_service::config::{Config, ConfigError, build};
-use postrider_service::http_client::management::Management;
-use postrider_service::output::{notice, print};
+use postrider_terminal::{notice, print};
 use serde_json::{Value, json};
 
 const KINDS: [&str; 3] = ["configure", "write", "read"];
@@ -138,7 +138,7 @@ fn needs(config: &Config, relay_user: &str) -> BTreeMap<String, Needs> {
         configure.push(queue.clone());
         read.push(queue);
     }
-    let queues = |consumer: &postrider_service::config::Consumer, suffix: &str| {
+    let queues = |consumer: &Consumer, suffix: &str| {
         let number = if consumer.partitions.is_some() { r"\.\d+" } else { "" };
         format!("^{}{number}{suffix}$", escape(&consumer.queue))
     };

@@ -15,7 +15,9 @@
 //!
 //! A repeated start begins again with an unbound and empty queue, so nothing depends on where the previous one has stopped.
 
+mod history;
 mod pause;
+mod queries;
 mod rounds;
 mod sender;
 
@@ -23,6 +25,8 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail};
+use postrider_config::{Config, ConfigError, Consumer, build};
+use postrider_lookup::consumers::description;
 use postrider_postgres::preflight::{self, Intent};
 use postrider_postgres::prune::pruned_until;
 use postrider_postgres::{Admin, RelayTarget, consumers};
@@ -30,18 +34,19 @@ use postrider_rabbitmq::{
     Settings, Topology, bind_topology, declare_topology, purge_topology, queue_length, unbind_topology,
 };
 use postrider_relay::{RowFilter, ShellCommand};
-use postrider_service::config::{Config, ConfigError, Consumer, build};
-use postrider_service::consumers::description;
-use postrider_service::output::table::count;
-use postrider_service::output::{notice, print};
+use postrider_terminal::table::count;
+use postrider_terminal::{notice, print};
 
 use self::pause::Pause;
+use self::queries::{check_lock, is_claimed};
 use self::rounds::Rounds;
 use self::sender::Sender;
+use super::arguments::StartArgs;
 use super::permissions;
-use crate::cli::StartArgs;
-use crate::commands::{connect_to_relay, failure, queue};
-use crate::queries::{self, starts};
+use crate::connection::connect_to_relay;
+use crate::decisions::requests::check_relay_reads_requests;
+use crate::exit::failure;
+use crate::queues;
 
 /// A round that takes no longer than this is followed by the last one.
 const SHORT_ROUND: Duration = Duration::from_millis(500);
@@ -64,8 +69,8 @@ pub(super) async fn start(config: &Config, args: &StartArgs) -> anyhow::Result<E
     let admin = connect_to_relay(config, Intent::UseTables).await?;
     preflight::require_set_up(&admin).await?;
     consumers::require_table(&admin).await?;
-    queries::check_relay_reads_requests(&admin, &target).await?;
-    let Some(lock) = starts::lock(&admin, &consumer.queue).await? else {
+    check_relay_reads_requests(&admin, &target).await?;
+    let Some(lock) = queries::lock(&admin, &consumer.queue).await? else {
         return Ok(failure(&format!(
             "another command is starting the consumer {name:?}; wait until it has ended"
         )));
@@ -84,7 +89,7 @@ pub(super) async fn start(config: &Config, args: &StartArgs) -> anyhow::Result<E
         format!("start the consumer {name:?}, which `{command}` repeats from the beginning")
     })?;
     consumers::record_history(&admin, target.slot(), name).await?;
-    starts::release(&admin, target.slot(), &consumer.queue).await?;
+    queries::release(&admin, target.slot(), &consumer.queue).await?;
     if let Some(time) = pruned_until(&admin, &target, "-infinity").await? {
         notice(&format!("the history lacks the events up to {time} that have been pruned"));
     }
@@ -144,7 +149,7 @@ impl<'a> Start<'a> {
             return Ok(None);
         }
         match started {
-            None if starts::is_claimed(self.admin, slot, queue).await? => Ok(None),
+            None if is_claimed(self.admin, slot, queue).await? => Ok(None),
             Some(record)
                 if self.consumer.history && record.since.is_none() && record.description.queue == *queue =>
             {
@@ -170,9 +175,9 @@ impl<'a> Start<'a> {
     async fn prepare_queue(&self) -> anyhow::Result<()> {
         let (Consumer { name, queue, .. }, slot) = (self.consumer, self.target.slot());
         // This checks the patterns too.
-        Box::pin(queue::declare(&self.broker, &self.topology, true)).await?;
+        Box::pin(queues::declare(&self.broker, &self.topology, true)).await?;
         consumers::record(self.admin, slot, &description(self.consumer)).await?;
-        starts::claim(self.admin, slot, name, queue).await?;
+        queries::claim(self.admin, slot, name, queue).await?;
         // The exchange of deleted partitions keeps its bindings, which would feed the new ones at once.
         Box::pin(unbind_topology(&self.broker, &self.topology)).await?;
         let unbound = Topology { patterns: Vec::new(), ..self.topology.clone() };
@@ -193,7 +198,7 @@ impl<'a> Start<'a> {
             }
             let pause = Pause::begin(self.admin, self.target, length, self.patience()).await?;
             rounds.send(pause.cut, &mut sender).await?;
-            starts::check_lock(&self.lock).await?;
+            check_lock(&self.lock).await?;
             if !pause.lasts(BIND_TIME).await? {
                 continue;
             }

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use postrider_service::config::{Config, build};
+use postrider_config::{Config, build};
 use postrider_service::metrics::Side;
 use tokio::net::{TcpStream, lookup_host};
 use tokio::time::timeout;

@@ -1,12 +1,12 @@
 //! Compares the `[[consumer]]` sections with the database's record, the inboxes and the broker.
 
+use postrider_config::{Config, Consumer, build};
+use postrider_lookup::consumers::{connect_inbox, description};
+use postrider_lookup::http_client::management::Management;
 use postrider_postgres::consumers::{self, Record};
 use postrider_postgres::{Admin, Error, preflight};
 use postrider_rabbitmq::queue_length;
 use postrider_relay::ShellCommand;
-use postrider_service::config::{Config, Consumer, build};
-use postrider_service::consumers::{connect_inbox, description};
-use postrider_service::http_client::management::Management;
 use postrider_service::metrics::Side;
 use serde_json::Value;
 

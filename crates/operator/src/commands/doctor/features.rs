@@ -1,17 +1,16 @@
 //! Checks each enabled feature that needs more of a server than delivery does.
 
+use postrider_config::{Config, build};
 use postrider_postgres::marking::{self, LeftOut, Purpose, Unmarked};
 use postrider_postgres::prune::check_partitions;
 use postrider_postgres::{Admin, Error, Marking, RelayTarget};
 use postrider_rabbitmq::{Endpoint, Settings, missing_canary_permissions, refused_canary_queue};
 use postrider_relay::RowFilter;
-use postrider_service::config::{Config, build};
-use postrider_service::output::table::count;
+use postrider_terminal::table::count;
 
+use super::diagnosis::rehearsal::{Feature, check_feature, rehearse_feature};
 use super::finding::{Finding, Level};
 use super::list::Code;
-use crate::diagnosis::rehearsal::Feature;
-use crate::diagnosis::{check_feature, rehearse_feature};
 
 /// Checks the features as the role of `postgres.url`, which is the one that runs them. Their statements are run only if
 /// the relay `can_deliver`, because they would otherwise fail for the same reason.

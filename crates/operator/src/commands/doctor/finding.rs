@@ -1,7 +1,7 @@
 //! The results of `doctor`'s checks and their text report.
 
 use postrider_service::metrics::Side;
-use postrider_service::output::table::escape;
+use postrider_terminal::table::escape;
 use serde::{Serialize, Serializer};
 
 use super::list::Code;

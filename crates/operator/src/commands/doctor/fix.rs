@@ -3,7 +3,7 @@
 //! The script must be safe to pipe into psql unread, so a statement is executable only if it changes something
 //! that belongs to Postrider, or grants a privilege that the relay needs. All other steps are comments.
 
-use postrider_service::output::table::escape;
+use postrider_terminal::table::escape;
 
 use super::finding::{Finding, summary};
 
@@ -73,9 +73,9 @@ pub(super) fn script(findings: &[Finding], database: &str, publication: Option<&
 
 #[cfg(test)]
 mod tests {
-    use super::super::finding::Level;
-    use super::super::list::Code;
     use super::*;
+    use crate::commands::doctor::finding::Level;
+    use crate::commands::doctor::list::Code;
 
     /// Returns the lines that psql would execute. The surrounding text contains newlines, which must not end
     /// its comments.

@@ -347,7 +347,7 @@ findings! {
     "`postrider init`, as the table's owner. If the guard is disabled, `alter table … enable trigger`."
 133 DeadBinding "binding_never_matches" "error"
     "A binding has `*` or `#` where its exchange takes them literally, so its queue gets no events through it."
-    "Bind a pattern such as `order.*`, and remove the old binding."
+    "Bind a pattern such as `order.#`, and remove the old binding."
 135 OutdatedMessages "outdated_messages" "warning"
     "Pending events were stored with [another route or message format](scheduling.md#changing-the-configuration)."
     "Run `postrider scheduled remap --all`."

@@ -1,21 +1,25 @@
 //! Runs the PostgreSQL checks and converts their results to findings.
 
+use postrider_config::{Config, build};
+use postrider_postgres as postgres;
 use postrider_postgres::connect::roles::own_login_advice;
 use postrider_postgres::quarantine::{self, view};
 use postrider_postgres::{
-    self as postgres, Admin, Error, FatalProblem, FindingCode, Reason, RelayTarget, Severity, preflight,
-    setup,
+    Admin, Error, FatalProblem, FindingCode, Reason, RelayTarget, Severity, preflight, setup,
 };
-use postrider_service::config::{Config, build};
 use postrider_service::metrics::Side;
 
+use super::diagnosis::database::untracked_sessions;
+use super::diagnosis::login::is_operator;
+use super::diagnosis::rehearsal::{Workload, rehearse_delivery};
 use super::finding::{Finding, Level};
 use super::list::Code;
 use super::routing::{self, Destinations};
-use super::{certificates, versions};
-use crate::commands::{column_types, connect, remap, row_selection, server};
-use crate::diagnosis::rehearsal::Workload;
-use crate::{diagnosis, queries};
+use super::{certificates, diagnosis, queries, versions};
+use crate::connection::{connect, server};
+use crate::decisions::remap;
+use crate::tables::sample::describe_table;
+use crate::tables::{column_types, row_selection};
 
 /// Checks the database and collects the `destinations` of its events. A connection failure is returned as a finding.
 pub(super) async fn check(config: &Config, destinations: &mut Destinations) -> Vec<Finding> {
@@ -49,7 +53,7 @@ pub(super) async fn check(config: &Config, destinations: &mut Destinations) -> V
     }
     findings.extend(of_source);
     let has_no_error = |findings: &[Finding]| findings.iter().all(|finding| finding.level != Level::Error);
-    if diagnosis::is_operator(&admin).await.unwrap_or(false) {
+    if is_operator(&admin).await.unwrap_or(false) {
         let what = format!("{} is an operator's login", admin.server().user);
         let why = "the relay's privileges on both servers were not checked; for that, run doctor with the relay's logins";
         findings.push(Finding::postgres(Code::OperatorLogin, Level::Note, what, why));
@@ -118,7 +122,7 @@ async fn column_type_findings(admin: &Admin, target: &RelayTarget, config: &Conf
     let mut findings = Vec::new();
     for name in target.tables() {
         // A missing table is reported by `source_findings`.
-        let Ok(table) = queries::describe_table(admin, name).await else { continue };
+        let Ok(table) = describe_table(admin, name).await else { continue };
         findings.extend(column_types::check(&config.outbox, name, &table).into_iter().map(|mismatch| {
             let (level, why) = if mismatch.fails_every_event {
                 (Level::Error, "every event would be quarantined")
@@ -156,11 +160,11 @@ async fn access_findings(admin: &Admin, target: &RelayTarget) -> Vec<Finding> {
         Ok(problems) => findings.extend(warnings(Code::MixedOwners, problems)),
         Err(error) => findings.push(from_error(error)),
     }
-    match diagnosis::untracked_sessions(admin).await {
+    match untracked_sessions(admin).await {
         Ok(problem) => findings.extend(warnings(Code::UntrackedSessions, Vec::from_iter(problem))),
         Err(error) => findings.push(from_error(error)),
     }
-    match diagnosis::shared_roles(admin).await {
+    match diagnosis::shared_roles::shared_roles(admin).await {
         Ok(problems) => {
             findings.extend(problems.into_iter().map(|FatalProblem { what, why, cure, .. }| {
                 error_finding(Code::ForeignLogins, what, why).fixes(cure)
@@ -219,7 +223,7 @@ async fn rehearse(admin: &Admin, target: &RelayTarget, config: &Config) -> Vec<F
         spills: config.limits.spill_bytes > 0,
         feature_connections: features.into_iter().filter(|is_enabled| *is_enabled).count(),
     };
-    match Box::pin(diagnosis::rehearse_delivery(admin, target, workload)).await {
+    match Box::pin(rehearse_delivery(admin, target, workload)).await {
         Ok(rehearsal) => {
             rehearsal.failures.into_iter().map(from_error).chain(rehearsal.connections.map(finding)).collect()
         }

@@ -1,8 +1,8 @@
 //! Warns about an outbox table from which nothing deletes old rows.
 
+use postrider_config::Config;
 use postrider_postgres::connect::sqlstate::Operation;
 use postrider_postgres::{Admin, Error, Marking, RelayTarget, TableName, prune};
-use postrider_service::config::Config;
 
 use super::finding::{Finding, Level};
 use super::list::Code;

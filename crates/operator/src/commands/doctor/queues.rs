@@ -13,17 +13,17 @@ use std::collections::BTreeSet;
 use std::fmt::Write as _;
 use std::time::Duration;
 
-use postrider_service::http_client::management::Management;
+use postrider_lookup::http_client::management::Management;
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 use tokio::time::{Instant, sleep};
 
+use self::loss::{Loss, Source};
+use self::policy::Policy;
 use super::clock;
 use super::definitions::{self, command};
 use super::finding::{Finding, Level};
 use super::list::Code;
-use loss::{Loss, Source};
-use policy::Policy;
 
 /// The total time to wait for queue statistics, which RabbitMQ refreshes every five seconds.
 const STATISTICS_TIMEOUT: Duration = Duration::from_secs(8);

@@ -6,21 +6,21 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use postrider_config::{Config, RabbitMq, build};
+use postrider_lookup::http_client::management::{Management, Unauthorized};
 use postrider_rabbitmq::{
     Endpoint, Event, ExchangeFound, Inspection, Outage, OutageKind, Publisher, Settings, State, WriteFound,
     agreed_frame_max, current_type, inspect, refused_creation, release_series,
 };
 use postrider_relay::Quotes;
-use postrider_service::config::{Config, RabbitMq, build};
-use postrider_service::http_client::management::{Management, Unauthorized};
 use postrider_service::metrics::Side;
 use tokio::time::timeout;
 
 use super::definitions::{self, command};
 use super::finding::{Finding, Level};
 use super::list::Code;
-use super::routing::{Destinations, permissions, publish_finding};
-use super::{certificates, queues, routing, versions};
+use super::routing::{self, Destinations, permissions, publish_finding};
+use super::{certificates, queues, versions};
 
 /// Applies separately to the inspection of each endpoint, to the further AMQP checks, and to the management API checks.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(15);
@@ -361,7 +361,7 @@ async fn check_queues(config: &Config, settings: &Settings) -> Vec<Finding> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use postrider_service::config::Sources;
+    use postrider_config::Sources;
 
     #[test]
     fn missing_exchange_is_an_error_unless_the_relay_declares_it() {

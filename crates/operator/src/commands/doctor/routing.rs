@@ -2,18 +2,18 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use postrider_config::Config;
+use postrider_lookup::http_client::queue_finder::{Answers, QueueFinder};
+use postrider_lookup::routes;
 use postrider_postgres::{Admin, RelayTarget};
 use postrider_rabbitmq::{Endpoint, Settings, WriteFound, first_refused_key};
-use postrider_service::config::Config;
-use postrider_service::http_client::queue_finder::{Answers, QueueFinder};
-use postrider_service::output::table::escape;
+use postrider_terminal::table::escape;
 
 use super::definitions::command;
 use super::finding::{Finding, Level};
 use super::list::Code;
-use crate::commands::{preview, route};
-use crate::queries;
-use crate::queries::table_sample::Rows;
+use crate::tables::messages;
+use crate::tables::sample::{Rows, describe_table};
 
 /// The most exchanges to try. Each needs a connection.
 const EXCHANGES_MAX: usize = 10;
@@ -31,9 +31,9 @@ pub(super) async fn destinations(admin: &Admin, target: &RelayTarget, config: &C
         pairs.push((exchange.to_owned(), key.to_owned()));
     }
     for name in target.tables() {
-        let Ok(table) = queries::describe_table(admin, name).await else { continue };
+        let Ok(table) = describe_table(admin, name).await else { continue };
         for rows in [Rows::Last, Rows::Unsent(target)] {
-            let Ok(found) = preview::destinations(admin, config, &table, rows).await else { break };
+            let Ok(found) = messages::destinations(admin, config, &table, rows).await else { break };
             pairs.extend(found);
         }
     }
@@ -82,7 +82,7 @@ pub(super) async fn unbound_routes(
     for (exchange, keys) in destinations.iter().take(EXCHANGES_MAX) {
         for key in keys.iter().filter(|key| !config.rabbitmq.is_optional(key)) {
             if finder.bound(exchange, key, None, &mut answers).await.ok()?.is_empty() {
-                unbound.push(escape(&route::describe(exchange, key)));
+                unbound.push(escape(&routes::describe(exchange, key)));
             }
         }
     }

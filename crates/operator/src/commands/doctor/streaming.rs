@@ -1,8 +1,8 @@
 //! Explains why the relay does not stream large transactions.
 
+use postrider_config::Config;
 use postrider_postgres::source::{Obstacle, streaming_obstacle};
 use postrider_postgres::{Admin, Inspection, RelayTarget};
-use postrider_service::config::Config;
 
 use super::finding::{Finding, Level};
 use super::list::Code;

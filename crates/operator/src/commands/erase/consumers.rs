@@ -7,18 +7,18 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::anyhow;
+use postrider_config::{Config, Consumer};
+use postrider_lookup::consumers::described;
+use postrider_lookup::events::{EventFilter, read_time_us};
 use postrider_postgres::quarantine::spellings::id_spellings;
 use postrider_postgres::{Admin, Error, RelayTarget};
 use postrider_relay::AggregateKey;
-use postrider_service::config::{Config, Consumer};
-use postrider_service::consumers::described;
 use serde::Serialize;
 
 use super::messages;
-use crate::commands::inbox;
-use crate::queries::erase::ErasedMessage;
-use crate::queries::events::{EventFilter, read_time_us};
-use crate::queries::{ConsumerInbox, deferred};
+use super::queries::messages::ErasedMessage;
+use crate::inboxes::consumer::ConsumerInbox;
+use crate::inboxes::{deferred, described};
 
 /// The inbox refuses a longer message id, or a longer aggregate with a sequence number.
 const ID_BYTES_MAX: usize = 255;
@@ -63,9 +63,8 @@ impl<'a> Consumers<'a> {
         let mut inboxes = Vec::new();
         for described in described(admin, config).await? {
             let consumer = described.consumer;
-            let inbox = inbox::described::open(&described, admin)
-                .await
-                .map_err(|error| unreachable(consumer, &error))?;
+            let inbox =
+                described::open(&described, admin).await.map_err(|error| unreachable(consumer, &error))?;
             let since_us = read_time_us(admin, described.since.as_deref()).await?;
             inboxes.extend(inbox.map(|inbox| Reached { consumer, inbox, since_us }));
         }

@@ -1,12 +1,12 @@
 //! Lists the messages that the selected events have become, or would become.
 
+use postrider_config::{Config, build};
+use postrider_lookup::events::mapper::RowMapper;
+use postrider_lookup::events::{EventFilter, OutboxRow, last_rows, searchable_outboxes};
 use postrider_postgres::{Admin, RelayTarget};
 use postrider_relay::{AggregateKey, HeaderValue, Mapped, MappingSettings, Message, Position, UnmappableRow};
-use postrider_service::config::{Config, build};
 
-use crate::commands::selection::RowMapper;
-use crate::queries::erase::{ErasedMessage, stored_messages};
-use crate::queries::events::{EventFilter, OutboxRow, last_rows, searchable_outboxes};
+use super::queries::messages::{ErasedMessage, stored_messages};
 
 const SEQ: &str = "aggregate_seq";
 

@@ -1,11 +1,11 @@
 //! Adds what the queues reveal to an event's explanation, and chooses the next step.
 
+use postrider_lookup::routes::{self, Route, exchange_step};
+use postrider_lookup::states::{Event, REPLAY, State};
 use postrider_service::health::{Failing, blames_exchange};
-use postrider_service::output::suggest::{self, Events};
+use postrider_terminal::suggest::{self, Events};
 
-use super::queues::Route;
-use super::{Event, REPLAY, State};
-use crate::commands::route;
+use crate::relay_status;
 
 const DRAIN: &str = "let its consumer catch up, or raise its length limit; the relay retries by itself";
 const ASK_STATUS: &str = "if this lasts, postrider status shows what holds the relay back";
@@ -69,9 +69,9 @@ fn reported_failure(event: &Event, failing: &[Failing]) -> Option<(String, Strin
         Some(failure) => (failure, "its route"),
         None => (failing.iter().find(has_aggregate)?, "its aggregate"),
     };
-    let place = failure.route().map(|(exchange, key)| route::describe(exchange, key))?;
+    let place = failure.route().map(|(exchange, key)| routes::describe(exchange, key))?;
     let cause = format!("an event of {subject} keeps failing because {} ({place})", failure.cause);
-    Some((cause, route::cure(failure).unwrap_or_else(|| ASK_STATUS.to_owned())))
+    Some((cause, relay_status::cure(failure).unwrap_or_else(|| ASK_STATUS.to_owned())))
 }
 
 fn rejecting_queue(event: &Event) -> Option<(String, String)> {
@@ -119,7 +119,7 @@ fn quarantined(event: &Event, bind: Option<String>) -> (Option<String>, Option<S
                 Some(format!("the exchange {exchange:?} is missing, or the user may not publish to it")),
                 format!(
                     "{}; then run: {retry} (with --remap if the configuration has changed)",
-                    route::exchange_step(exchange)
+                    exchange_step(exchange)
                 ),
             )
         }

@@ -2,50 +2,21 @@
 
 use std::collections::HashMap;
 
+use postrider_config::{Config, Consumer, build};
+use postrider_lookup::consumers::{Described, described};
+use postrider_lookup::events::read_time_us;
+use postrider_lookup::inbox::InboxLookup;
+use postrider_lookup::routes::Route;
+use postrider_lookup::states::{AtConsumer, Event, Stage, State};
 use postrider_postgres::Admin;
 use postrider_postgres::consumers::recorded;
 use postrider_rabbitmq::{QueueLength, queue_length};
 use postrider_relay::ShellCommand;
-use postrider_service::config::{Config, Consumer, build};
-use postrider_service::consumers::{Described, described};
-use postrider_service::output::table::count;
-use postrider_service::output::{notice, suggest};
-use serde::Serialize;
+use postrider_terminal::table::count;
+use postrider_terminal::{notice, suggest};
 
-use super::queues::Route;
-use super::{Event, State};
-use crate::commands::inbox;
-use crate::queries::events::read_time_us;
-use crate::queries::{ConsumerInbox, InboxLookup, Progress};
-
-/// How far one consumer has come with an event.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "lowercase")]
-pub(super) enum Stage {
-    Handled,
-    Discarded,
-    Queued,
-    Deferred,
-    Stopped,
-    Failed,
-    Missing,
-    Unknown,
-}
-
-/// An element of `consumers` in the output of `--json`.
-#[derive(Debug, PartialEq, Eq, Serialize)]
-pub(super) struct AtConsumer {
-    pub(super) name: String,
-    pub(super) state: Stage,
-    pub(super) detail: String,
-    pub(super) next_step: Option<String>,
-}
-
-impl AtConsumer {
-    pub(super) fn state_name(&self) -> String {
-        format!("{:?}", self.state).to_lowercase()
-    }
-}
+use crate::inboxes::consumer::{ConsumerInbox, Progress};
+use crate::inboxes::described;
 
 type Answer = (Stage, String, Option<String>);
 
@@ -134,7 +105,7 @@ impl Evidence {
         described: &Described<'_>,
         messages: &[(&Event, &Route)],
     ) -> anyhow::Result<Option<Self>> {
-        let Some(inbox) = inbox::described::open(described, outbox).await? else { return Ok(None) };
+        let Some(inbox) = described::open(described, outbox).await? else { return Ok(None) };
         let ids: Vec<_> = messages.iter().filter_map(|(event, route)| message_id(event, route)).collect();
         let mut progress = inbox.progress(&ids).await?;
         let is_lacking = |(event, route): &(&Event, &Route)| {

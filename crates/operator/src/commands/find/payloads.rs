@@ -1,15 +1,14 @@
 //! `find --payload`: reads and prints one payload at a time, after the events have been found.
 
+use postrider_config::Config;
+use postrider_lookup::states::Event;
+use postrider_lookup::states::judge::RowReader;
 use postrider_postgres::quarantine::view;
 use postrider_postgres::{Admin, RelayTarget, source};
-use postrider_service::config::Config;
-use postrider_service::output::payload::Payload;
-use postrider_service::output::table::escape_or_dash;
-use postrider_service::output::{JsonArray, print};
+use postrider_terminal::payload::Payload;
+use postrider_terminal::table::escape_or_dash;
+use postrider_terminal::{JsonArray, print};
 use serde::Serialize;
-
-use super::Event;
-use super::events::RowReader;
 
 /// One element of the `--json` output.
 #[derive(Serialize)]

@@ -8,11 +8,11 @@ use std::process::ExitCode;
 
 use anyhow::bail;
 use postrider_postgres::Admin;
-use postrider_service::output::table::{bytes, count, escape};
-use postrider_service::output::{notice, print};
+use postrider_terminal::table::{bytes, count, escape};
+use postrider_terminal::{notice, print};
 
-use crate::commands::{exit_code, failure, unconfirmed};
-use crate::queries::deferred::{self, LastFirst, Name, PAGE, Retried, Selection, Totals};
+use crate::exit::{exit_code, failure, unconfirmed};
+use crate::inboxes::deferred::{self, LastFirst, Name, PAGE, Retried, Selection, Totals};
 
 pub(super) const NOT_FOUND: &str = "find such a deferred message: see `postrider inbox list`";
 

@@ -5,13 +5,13 @@ use std::process::ExitCode;
 use anyhow::Context;
 use postrider_postgres::{Admin, Error};
 use postrider_relay::AggregateKey;
-use postrider_service::output::table::{escape, escape_or_dash, or_dash, print_table};
-use postrider_service::output::{notice, print_json};
+use postrider_terminal::table::{escape, escape_or_dash, or_dash, print_table};
+use postrider_terminal::{notice, print_json};
 use serde::Serialize;
 
-use crate::queries;
-use crate::queries::deferred::{Message, Selection, oldest_first};
-use crate::queries::inbox_rows::{InboxFilter, InboxRow};
+use crate::inboxes::deferred::{Message, Selection, oldest_first};
+use crate::inboxes::rows::inbox_rows;
+use crate::inboxes::rows::{InboxFilter, InboxRow};
 
 const HEADER: [&str; 9] =
     ["consumer", "source", "id", "status", "attempts", "received", "error", "aggregate", "number"];
@@ -61,8 +61,7 @@ pub(super) async fn list(
     // One more entry shows whether the list is complete.
     let wanted = limit.saturating_add(1).min(i32::MAX.cast_unsigned());
     // The rows of the inbox do not record their aggregates.
-    let rows =
-        if aggregates.is_empty() { queries::inbox_rows(admin, filter, wanted).await? } else { Vec::new() };
+    let rows = if aggregates.is_empty() { inbox_rows(admin, filter, wanted).await? } else { Vec::new() };
     let mut entries: Vec<_> = rows.into_iter().map(Entry::Row).collect();
     let selection = Selection {
         consumer: filter.consumer.clone(),

@@ -3,17 +3,17 @@
 use std::process::ExitCode;
 
 use anyhow::bail;
+use postrider_config::ConfigError;
+use postrider_lookup::inbox::{InboxLookup, InboxSources, InboxState, inbox_sources, unknown_consumer};
 use postrider_postgres::Admin;
-use postrider_service::config::ConfigError;
-use postrider_service::output::table::escape;
-use postrider_service::output::{notice, print};
+use postrider_terminal::table::{escape, quoted_list};
+use postrider_terminal::{notice, print};
 
+use super::arguments::MessageSelection;
 use super::deferred::{self, Extent};
-use super::{quoted_list, unknown_consumer};
-use crate::cli::MessageSelection;
-use crate::commands::unconfirmed;
-use crate::queries::deferred::{PAGE, Selection, oldest_first};
-use crate::queries::{self, InboxLookup, InboxSources, InboxState, Remembered};
+use crate::exit::unconfirmed;
+use crate::inboxes::deferred::{PAGE, Selection, oldest_first};
+use crate::inboxes::rows::{Remembered, inbox_remember};
 
 /// The inbox refuses a longer consumer, source or message id.
 const NAME_BYTES_MAX: usize = 255;
@@ -32,7 +32,7 @@ pub(super) async fn discard(
             bail!(ConfigError(format!("read {option}: the inbox allows at most {NAME_BYTES_MAX} bytes")));
         }
     }
-    let sources = queries::inbox_sources(admin, consumer).await?;
+    let sources = inbox_sources(admin, consumer).await?;
     if source.is_none() && !sources.received.is_empty() && !sources.contains("") {
         bail!(ConfigError(format!(
             "choose the source of the message: give --source with one of {}",
@@ -69,7 +69,7 @@ pub(super) async fn discard(
             escape(consumer)
         )));
     }
-    match queries::inbox_remember(admin, consumer, source, id).await? {
+    match inbox_remember(admin, consumer, source, id).await? {
         Remembered::Discarded => print(&format!("recorded {id_text} as discarded\n"))?,
         Remembered::Completed => print(&format!(
             "{id_text} is already completed and keeps its outcome; any other message with this id counts as discarded\n"

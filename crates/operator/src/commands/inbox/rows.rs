@@ -3,15 +3,14 @@
 use std::process::ExitCode;
 
 use anyhow::bail;
-use postrider_postgres::prune::prune_inbox;
-use postrider_postgres::{Admin, Prunable, prune};
-use postrider_service::output::progress::Progress;
-use postrider_service::output::table::{count, escape, escape_or_dash, or_dash, properties};
-use postrider_service::output::{notice, print, print_json};
 
-use crate::commands::unconfirmed;
-use crate::queries;
-use crate::queries::inbox_rows::{InboxRecord, InboxRow};
+use postrider_postgres::{Admin, Prunable, prune};
+use postrider_terminal::progress::Progress;
+use postrider_terminal::table::{count, escape, escape_or_dash, or_dash, properties};
+use postrider_terminal::{notice, print, print_json};
+
+use crate::exit::unconfirmed;
+use crate::inboxes::rows::{InboxRecord, InboxRow, inbox_discard, inbox_retry};
 
 pub(super) fn show(record: &InboxRecord, payload: bool, json: bool) -> anyhow::Result<ExitCode> {
     if payload {
@@ -26,7 +25,7 @@ pub(super) fn show(record: &InboxRecord, payload: bool, json: bool) -> anyhow::R
 
 /// Resets the attempts of a failed or unreconciled message.
 pub(super) async fn retry(admin: &Admin, row: &InboxRow) -> anyhow::Result<ExitCode> {
-    if !queries::inbox_retry(admin, &row.consumer, &row.source, &row.message_id).await? {
+    if !inbox_retry(admin, &row.consumer, &row.source, &row.message_id).await? {
         bail!("find a failed or unreconciled message with this id: see `postrider inbox list`");
     }
     print("the message will be processed on its next delivery\n")?;
@@ -64,7 +63,7 @@ pub(super) async fn discard(admin: &Admin, record: &InboxRecord, yes: bool) -> a
             escape_or_dash(row.last_error.as_deref())
         )));
     }
-    if !queries::inbox_discard(admin, &row.consumer, &row.source, &row.message_id).await? {
+    if !inbox_discard(admin, &row.consumer, &row.source, &row.message_id).await? {
         bail!("discard the row: it changed concurrently; see `postrider inbox show`");
     }
     print(&format!("deleted the row of {}\n", escape(&row.message_id)))?;
@@ -94,7 +93,7 @@ pub(crate) async fn prune(
     }
     // Counting the rows first would need privileges on the table, which a consumer's role lacks.
     let mut progress = Progress::without_total("rows deleted");
-    let total = prune_inbox(admin, rows, &mut |deleted| progress.set_done(deleted)).await?;
+    let total = prune::prune_inbox(admin, rows, &mut |deleted| progress.set_done(deleted)).await?;
     drop(progress);
     print(&format!("deleted {}\n", count(total, kind)))?;
     Ok(ExitCode::SUCCESS)

@@ -4,14 +4,14 @@ use std::process::ExitCode;
 
 use anyhow::bail;
 use postrider_postgres::Admin;
-use postrider_service::output::payload::Payload;
-use postrider_service::output::table::{self, escape, escape_or_dash, or_dash, properties};
-use postrider_service::output::{JsonArray, print, print_json};
+use postrider_terminal::payload::Payload;
+use postrider_terminal::table::{self, escape, escape_or_dash, or_dash, properties};
+use postrider_terminal::{JsonArray, print, print_json};
 use serde::Serialize;
 use serde_json::Value;
 
 use super::deferred::NOT_FOUND;
-use crate::queries::deferred::{Message, PAGE, Selection, content, oldest_first};
+use crate::inboxes::deferred::{Message, PAGE, Selection, content, oldest_first};
 
 /// The keys of `--json`. They include all keys of a row of the inbox.
 #[derive(Serialize)]

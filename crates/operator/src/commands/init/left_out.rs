@@ -2,18 +2,17 @@
 
 use std::process::ExitCode;
 
+use postrider_config::{Config, build};
 use postrider_postgres::marking::{LeftOut, Purpose, Unmarked};
-use postrider_postgres::setup::own_poller;
+use postrider_postgres::setup::{self, own_poller};
 use postrider_postgres::{
-    Admin, Backfill, BackfillProgress, Inspection, Recovery, RelayTarget, SlotRepair, preflight, setup,
-    source,
+    Admin, Backfill, BackfillProgress, Inspection, Recovery, RelayTarget, SlotRepair, preflight, source,
 };
 use postrider_relay::RowFilter;
-use postrider_service::config::{Config, build};
-use postrider_service::output::{notice, print, report};
+use postrider_terminal::{notice, print, report};
 
-use crate::cli::Init;
-use crate::commands::backfill;
+use super::arguments::Init;
+use crate::setup::backfill;
 
 /// Whether the relay has had a backfill, and has sent all of it.
 pub(super) fn has_finished_backfill(inspection: &Inspection) -> bool {

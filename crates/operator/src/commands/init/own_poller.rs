@@ -2,16 +2,16 @@
 //! was tried beside that poller before.
 
 use anyhow::bail;
+use postrider_config::Config;
 use postrider_postgres::setup::own_poller;
 use postrider_postgres::{
     Admin, Backfill, BackfillProgress, Error, FatalProblem, Inspection, Reason, RelayTarget, marking,
     preflight, source,
 };
-use postrider_service::config::Config;
-use postrider_service::output::{notice, print};
+use postrider_terminal::{notice, print};
 
-use crate::cli::{Existing, Init};
-use crate::commands::row_selection;
+use super::arguments::{Existing, Init};
+use crate::tables::row_selection;
 
 /// Checks which rows the settings select. Returns true if the relay was only rehearsed, so that `init` must remove it and set it
 /// up again with a backfill.

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use postrider_postgres::{Progress, TableName};
 
-use crate::commands::setup_progress::{add_to_report, print_progress, print_state, print_waiting, state};
+use crate::setup::progress::{add_to_report, print_progress, print_state, print_waiting, state};
 
 /// Further tables are only counted.
 const NAMED_TABLES_MAX: usize = 3;

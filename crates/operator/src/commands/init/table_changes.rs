@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
+use postrider_config::{Config, build};
+use postrider_postgres::preflight;
 use postrider_postgres::preflight::tables::{self, Additions, Listed};
-use postrider_postgres::{Admin, Gap, GapCause, RelayTarget, Skipped, Source, preflight, setup};
-use postrider_service::config::{Config, build};
-use postrider_service::output::{notice, print};
+use postrider_postgres::{Admin, Gap, GapCause, RelayTarget, Skipped, Source, setup};
+use postrider_terminal::{notice, print};
 
 use super::summary::table_list;
 

@@ -1,7 +1,7 @@
 //! Makes sure that the messages of the outbox tables will say what the application has meant.
 
 use postrider_postgres::{Admin, Error, Reason, RelayTarget, findings, setup};
-use postrider_service::output::notice;
+use postrider_terminal::notice;
 
 use super::summary::Summary;
 

@@ -5,9 +5,9 @@
 
 use std::time::Duration;
 
+use postrider_config::Config;
+use postrider_lookup::http_client::management::Management;
 use postrider_rabbitmq::{Endpoint, Settings, release_series};
-use postrider_service::config::Config;
-use postrider_service::http_client::management::Management;
 use serde::Deserialize;
 use tokio::time::timeout;
 

@@ -2,8 +2,8 @@
 
 use postrider_rabbitmq::{ParkedMessage, SendBackTo};
 use postrider_relay::{HeaderValue, rfc3339};
-use postrider_service::output::payload::Payload;
-use postrider_service::output::table::{self, escape, escape_or_dash, or_dash, properties, size_cell};
+use postrider_terminal::payload::Payload;
+use postrider_terminal::table::{self, escape, escape_or_dash, or_dash, properties, size_cell};
 use serde::Serialize;
 use serde_json::{Map, Value};
 

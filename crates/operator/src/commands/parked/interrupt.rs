@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::SeqCst;
 
-use postrider_service::output::notice;
-use postrider_service::signals::Signals;
+use postrider_terminal::notice;
+use postrider_terminal::signals::Signals;
 
 const EXIT_INTERRUPTED: i32 = 130;
 

@@ -4,18 +4,18 @@ use std::collections::BTreeSet;
 use std::process::ExitCode;
 
 use anyhow::bail;
+use postrider_config::Config;
 use postrider_postgres::{Admin, Error, preflight};
 use postrider_rabbitmq::{ParkedMessage, ParkingError, ParkingQueue, SendBackTo};
 use postrider_relay::Quotes;
-use postrider_service::config::Config;
-use postrider_service::output::table::{count, escape, escape_or_dash};
-use postrider_service::output::{JsonArray, notice, print, suggest};
+use postrider_terminal::table::{count, escape, escape_or_dash};
+use postrider_terminal::{JsonArray, notice, print, suggest};
 use serde::Serialize;
 
-use crate::commands::exit_code;
-use crate::commands::inbox::{NO_INBOX, server_of};
-use crate::queries;
-use crate::queries::inbox_rows::{InboxFilter, InboxRow};
+use crate::exit::exit_code;
+use crate::inboxes::rows::inbox_rows;
+use crate::inboxes::rows::{InboxFilter, InboxRow, inbox_retry};
+use crate::inboxes::{NO_INBOX, server_of};
 
 /// Sends one message back, or returns the reason why it stays parked.
 ///
@@ -83,7 +83,7 @@ impl InboxCheck {
         let admin = Admin::connect(&server_of(config, consumer.as_deref())?).await?;
         if preflight::has_inbox(&admin).await? {
             let unknown_consumer = match &consumer {
-                Some(name) => queries::inbox_rows(&admin, &all_states(Some(name), None), 1).await?.is_empty(),
+                Some(name) => inbox_rows(&admin, &all_states(Some(name), None), 1).await?.is_empty(),
                 None => false,
             };
             return Ok(Self { admin: Some(admin), consumer, unknown_consumer });
@@ -118,7 +118,7 @@ impl InboxCheck {
     async fn query(&self, admin: &Admin, message: &ParkedMessage, id: &str) -> Result<Option<String>, Error> {
         // Filtering by a mistyped consumer name would hide the message's rows and bypass the check.
         let consumer = self.consumer.as_deref().filter(|_| !self.unknown_consumer);
-        let rows = queries::inbox_rows(admin, &all_states(consumer, Some(id)), 100).await?;
+        let rows = inbox_rows(admin, &all_states(consumer, Some(id)), 100).await?;
         if let Some(unknown_consumer) = self.consumer.as_deref().filter(|_| self.unknown_consumer) {
             return Ok(mistyped(unknown_consumer, &rows));
         }
@@ -127,7 +127,7 @@ impl InboxCheck {
             let retry = suggest::inbox_retry(&row.consumer, &row.message_id, &row.source);
             let why = match row.status.as_str() {
                 "failed" if self.consumer.is_some() => {
-                    queries::inbox_retry(admin, &row.consumer, &row.source, id).await?;
+                    inbox_retry(admin, &row.consumer, &row.source, id).await?;
                     continue;
                 }
                 "failed" => format!(

@@ -4,13 +4,14 @@ use std::process::ExitCode;
 
 use postrider_postgres::quarantine::view;
 use postrider_postgres::{Admin, MessageRest, ParkedEvent, ParkedMessage};
-use postrider_service::output::payload::Payload;
-use postrider_service::output::table::{self, escape, escape_or_dash, or_dash};
-use postrider_service::output::{JsonArray, print};
+use postrider_terminal::payload::Payload;
+use postrider_terminal::table::{self, escape, escape_or_dash, or_dash};
+use postrider_terminal::{JsonArray, print};
 use serde::Serialize;
 
-use super::{Pages, aggregate};
-use crate::cli::ListArgs;
+use super::Pages;
+use super::arguments::ListArgs;
+use crate::decisions::aggregate;
 
 /// One element of the `--json` output, which extends that of `quarantine list`.
 #[derive(Serialize)]

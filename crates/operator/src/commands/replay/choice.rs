@@ -1,24 +1,24 @@
 //! Chooses the events of a replay, and says which of those that were asked for it leaves out or cannot send.
 
+use postrider_config::{Config, build};
+use postrider_lookup::events::EventFilter;
+use postrider_lookup::events::mapper::{RowMapper, messages_of, route_of};
+use postrider_lookup::events::wanted_ids::WantedIds;
 use postrider_postgres::prune::{oldest_partition, pruned_until};
 use postrider_postgres::{Admin, Marking, RelayTarget};
-use postrider_relay::{EventRow, MappingSettings, Message, Position, RowFilter, UnmappableRow};
-use postrider_service::config::{Config, build};
-use postrider_service::output::progress::Progress;
-use postrider_service::output::table::count;
-use postrider_service::output::{notice, print};
+use postrider_relay::{MappingSettings, Message, Position, RowFilter, UnmappableRow};
+use postrider_service::run::recovery::driver::APPROXIMATE_ORDER;
+use postrider_terminal::progress::Progress;
+use postrider_terminal::table::{count, quoted_list};
+use postrider_terminal::{notice, print};
 
 use super::ResultJson;
+use super::arguments::Replay;
 use super::destination::Destination;
-use crate::cli::Replay;
-use crate::commands::backfill::APPROXIMATE_ORDER;
-use crate::commands::inbox::quoted_list;
-use crate::commands::selection::{self, RowMapper, WantedIds};
-use crate::queries;
-use crate::queries::events::{EventFilter, OutboxRow};
-use crate::queries::replay::decisions::{Decisions, RoutesOf};
-use crate::queries::replay::reader::PlanReader;
-use crate::queries::replay::{ReplayPlan, ReplayTo};
+use crate::replays::decisions::{Decisions, apply_decisions};
+use crate::replays::plan::{ReplayPlan, plan_replay_of};
+use crate::replays::reader::PlanReader;
+use crate::selection;
 
 /// The events that a replay sends.
 pub(super) struct Choice {
@@ -37,7 +37,7 @@ pub(super) async fn choose(
     destination: &Destination<'_>,
 ) -> anyhow::Result<(Choice, ResultJson)> {
     let filter = selection::resolve(admin, target, &replay.filter).await?;
-    let mut plan = queries::plan_replay_of(admin, target, &config.outbox.columns(), &filter).await?;
+    let mut plan = plan_replay_of(admin, target, &config.outbox.columns(), &filter).await?;
     let absent_ids = ids_outside(&plan, &filter).await?;
     let filtered = match RowFilter::new(build::mapping(config)) {
         Some(only) if !replay.include_filtered => {
@@ -160,48 +160,6 @@ async fn apply_bindings(
         progress.set_done(examined);
     }
     Ok((unbound, on_extra_routes))
-}
-
-/// Removes the cancelled events, and the discarded ones unless they `are_named`.
-pub(in crate::commands) async fn apply_decisions(
-    admin: &Admin,
-    target: &RelayTarget,
-    config: &Config,
-    plan: &mut ReplayPlan,
-    to: ReplayTo<'_>,
-    are_named: bool,
-) -> anyhow::Result<Decisions> {
-    let mut mapper = RowMapper::new(MappingSettings { only: Vec::new(), ..build::mapping(config) });
-    let mut routes = |row: &OutboxRow| {
-        let event = mapper.map(row, Position::default(), 0).ok().flatten();
-        let routes = event.iter().flat_map(messages_of).map(route_of);
-        routes.map(|(exchange, key)| (exchange.map(str::to_owned), key.map(str::to_owned))).collect()
-    };
-    let routes: Option<RoutesOf<'_>> = if config.routes.is_empty() { None } else { Some(&mut routes) };
-    let mut progress = Progress::begin("events checked for decisions", plan.len() as u64);
-    Ok(Decisions::apply(admin, target, plan, to, are_named, routes, &mut |done| progress.set_done(done))
-        .await?)
-}
-
-/// The messages of an event in sending order.
-pub(in crate::commands) fn messages_of(
-    event: &EventRow,
-) -> impl Iterator<Item = Result<&Message, &UnmappableRow>> {
-    let (first, further) = match &event.result {
-        Ok(mapped) => (Ok(&mapped.message), &mapped.further),
-        Err(refused) => (Err(refused), &refused.further),
-    };
-    std::iter::once(first).chain(further.iter().rev().map(Result::as_ref))
-}
-
-/// The exchange and the routing key of a message, as far as its row gives them.
-pub(in crate::commands) fn route_of<'a>(
-    message: Result<&'a Message, &'a UnmappableRow>,
-) -> (Option<&'a str>, Option<&'a str>) {
-    match message {
-        Ok(message) => (Some(&message.exchange), Some(message.routing_key())),
-        Err(UnmappableRow { message, .. }) => (message.exchange.as_deref(), message.routing_key.as_deref()),
-    }
 }
 
 async fn warn_about_dropped_timers(admin: &Admin, target: &RelayTarget) -> anyhow::Result<()> {

@@ -2,13 +2,13 @@
 
 use std::num::NonZeroU16;
 
+use postrider_config::{Config, ConfigError};
+use postrider_lookup::consumers::description;
 use postrider_postgres::Admin;
 use postrider_postgres::consumers::{self, Description};
-use postrider_service::config::{Config, ConfigError};
-use postrider_service::consumers::description;
 
-use crate::cli::Replay;
-use crate::queries::replay::ReplayTo;
+use super::arguments::Replay;
+use crate::replays::plan::ReplayTo;
 
 pub(super) struct Destination<'a> {
     config: &'a Config,

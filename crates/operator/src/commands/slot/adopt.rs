@@ -3,14 +3,14 @@
 use std::process::ExitCode;
 
 use anyhow::bail;
+use postrider_config::Config;
 use postrider_postgres::{Admin, Continuity, RelayTarget, source};
-use postrider_service::config::Config;
-use postrider_service::output::{notice, print, print_json};
 use postrider_service::run::recovery::driver::Driver;
 use postrider_service::run::recovery::plan::{Policy, Step};
+use postrider_terminal::{notice, print, print_json};
 use serde::Serialize;
 
-use crate::commands::EXIT_USAGE;
+use crate::exit::EXIT_USAGE;
 
 /// The output of `slot adopt --json`.
 #[derive(Serialize)]

@@ -3,14 +3,15 @@
 use std::collections::BTreeMap;
 use std::fmt::Display;
 
+use postrider_lookup::routes;
 use postrider_postgres::Undelivered;
 use postrider_service::health::{Failing, LimitingAggregate, NAMES_HIDDEN};
 use postrider_service::http::status::{self, Status};
-use postrider_service::output::color::{self, title};
-use postrider_service::output::table::{self, escape, escape_lines, or_dash};
+use postrider_terminal::color::{self, title};
+use postrider_terminal::table::{self, escape, escape_lines, or_dash};
 
-use super::{LeftOutSearch, Report, polls};
-use crate::commands::route;
+use super::{LeftOutSearch, Report};
+use crate::relay_status::{self, polls};
 
 /// A healthy relay often has a lag below this number of seconds.
 const NOTABLE_LAG_S: f64 = 1.0;
@@ -198,10 +199,10 @@ fn relay_lines(relay: &Status) -> Vec<(&'static str, String)> {
 /// Names an event that keeps failing, with its route.
 fn failing_lines(event: &Failing) -> Vec<(&'static str, String)> {
     let aggregate = event.aggregate.as_ref().map_or_else(String::new, |name| format!(" of {name}"));
-    let place = event.route().map(|(exchange, key)| format!(" ({})", route::describe(exchange, key)));
+    let place = event.route().map(|(exchange, key)| format!(" ({})", routes::describe(exchange, key)));
     let what =
         format!("an event{aggregate} is not delivered because {}{}", event.cause, place.unwrap_or_default());
-    let cure = route::cure(event).map(|cure| ("cure", escape(&cure)));
+    let cure = relay_status::cure(event).map(|cure| ("cure", escape(&cure)));
     [("failing", escape(&what))].into_iter().chain(cure).collect()
 }
 
@@ -229,8 +230,8 @@ fn waiting_lines(relay: &Status) -> Vec<(&'static str, String)> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::{Problem, SlotStatus};
     use super::*;
+    use crate::commands::status::{Problem, SlotStatus};
     use postrider_service::health::{Paused, sample};
 
     #[test]

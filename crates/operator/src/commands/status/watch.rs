@@ -3,8 +3,8 @@
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use postrider_relay::rfc3339;
-use postrider_service::output::color::title;
-use postrider_service::output::screen::Screen;
+use postrider_terminal::color::title;
+use postrider_terminal::screen::Screen;
 
 use super::{Collector, page};
 

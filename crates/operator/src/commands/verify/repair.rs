@@ -1,18 +1,20 @@
 //! `verify --repair`: replays exactly the missing events, in the order of a replay. Also builds that command for a report.
 
-use postrider_postgres::{Admin, RelayTarget};
+use postrider_config::{Config, Loaded, SecretUrl};
+use postrider_lookup::comparison::missing::{Missing, Part};
+use postrider_lookup::comparison::subject::Subject;
+use postrider_lookup::events::EventFilter;
+use postrider_lookup::evidence::scan::{Scan, selectable_id};
+use postrider_postgres::outbox_table::Outbox;
+use postrider_postgres::{Admin, Error, RelayTarget};
 use postrider_rabbitmq::QueueLength;
 use postrider_relay::{AggregateKey, ShellCommand};
-use postrider_service::config::{Config, Loaded, SecretUrl};
-use postrider_service::output::table::count;
+use postrider_terminal::table::count;
+use tokio_postgres::Row;
 
-use super::missing::{Missing, Part};
-use super::subject::Subject;
-use crate::cli::Verify;
-use crate::commands::replay;
-use crate::queries::Scan;
-use crate::queries::events::EventFilter;
-use crate::queries::replay::ReplayTo;
+use super::arguments::Verify;
+use crate::replays::plan::{ReplayPlan, ReplayTo};
+use crate::replays::send_plan;
 
 /// The result of a repair.
 #[derive(Default)]
@@ -49,8 +51,8 @@ pub(super) async fn send(
     };
     let mut repair = Repair::default();
     for (part, to) in replays.into_iter().filter(|(part, _)| missing.has_any(*part)) {
-        let plan = Box::pin(scan.plan_replay(|table, id| missing.contains(part, table, id))).await?;
-        let (events, problems) = Box::pin(replay::send_plan(admin, target, config, plan, to)).await?;
+        let plan = Box::pin(plan_replay(admin, scan, |table, id| missing.contains(part, table, id))).await?;
+        let (events, problems) = Box::pin(send_plan(admin, target, config, plan, to)).await?;
         repair.events += events;
         repair.problems = problems;
         if !repair.problems.is_empty() {
@@ -64,6 +66,27 @@ pub(super) async fn send(
             .push(format!("{events} could not be sent: the outbox row was deleted or changed meanwhile"));
     }
     Ok(repair)
+}
+
+/// Plans the replay of those selected rows that `is_wanted` accepts. It gets the number of the row's table and the row's id.
+async fn plan_replay(
+    admin: &Admin,
+    scan: &Scan<'_>,
+    is_wanted: impl Fn(usize, &str) -> bool,
+) -> Result<ReplayPlan, Error> {
+    let tables = scan.selections();
+    let number = |outbox: &Outbox| {
+        tables.iter().position(|(own, _)| own.oid == outbox.oid).expect("the plan has the scan's tables")
+    };
+    let outboxes = tables.iter().map(|(outbox, _)| (*outbox).clone()).collect();
+    let condition = |outbox: &Outbox| tables[number(outbox)].1.to_owned();
+    let mut plan = ReplayPlan::read(admin, outboxes, condition).await?;
+    let read = |outbox: &Outbox| Some(format!("{} as id", selectable_id(outbox)));
+    let is_unwanted = |outbox: &Outbox, _: usize, row: &Row| {
+        !row.get::<_, Option<&str>>("id").is_some_and(|id| is_wanted(number(outbox), id))
+    };
+    plan.remove_if(admin, "look for the events", read, is_unwanted, &mut |_| {}).await?;
+    Ok(plan)
 }
 
 /// The command that repeats this comparison with `--repair`, apart from its `--id`. `filter` has the evaluated times.

@@ -1,21 +1,22 @@
 //! Presents the result of a comparison.
 
 use indicatif::HumanCount;
+use postrider_config::{Loaded, SecretUrl};
+use postrider_lookup::comparison::missing::Part;
+use postrider_lookup::comparison::outcome::{LeftOut, Outcome, Shown, Unproven};
+use postrider_lookup::comparison::reason::Reason;
+use postrider_lookup::comparison::subject::Subject;
+use postrider_lookup::evidence::scan::Scan;
+use postrider_lookup::inbox::InboxLookup;
+use postrider_lookup::states::Event;
 use postrider_rabbitmq::QueueLength;
 use postrider_relay::{ShellCommand, rfc3339_us};
-use postrider_service::config::{Loaded, SecretUrl};
-use postrider_service::output::table::{Table, count, escape, escape_or_dash};
+use postrider_terminal::table::{Table, count, escape, escape_or_dash, quoted_list};
 use serde::Serialize;
 
-use super::missing::Part;
-use super::outcome::{LeftOut, Outcome, Shown, Unproven};
-use super::reason::Reason;
+use super::arguments::Verify;
 use super::repair::Repair;
-use super::subject::Subject;
-use crate::cli::Verify;
-use crate::commands::find::{self, Event};
-use crate::commands::inbox::quoted_list;
-use crate::queries::{InboxLookup, Scan};
+use crate::event_table;
 
 /// The output of `--json`.
 #[derive(Serialize)]
@@ -138,7 +139,7 @@ impl Report {
         };
         let mut page: String = lines.iter().map(line).collect();
         if !self.events.is_empty() {
-            page.extend(["\n", &find::table(&self.events), "\n"]);
+            page.extend(["\n", &event_table::table(&self.events), "\n"]);
         }
         if self.unproven > 0 {
             let cells = |event: &Unproven| {

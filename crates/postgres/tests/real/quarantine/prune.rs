@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Result, bail, ensure};
-use postrider_operator::diagnosis;
+use postrider_operator::diagnose;
 use postrider_postgres::{FindingCode, Quarantine, Severity};
 use postrider_relay::Position;
 use postrider_relay::quarantine::task::{Task, TaskOutput};
@@ -152,7 +152,7 @@ async fn a_missing_delete_privilege_skips_pruning_and_is_reported_by_doctor() ->
         .await?;
     assert_eq!(fixture.prune(None).await?, (0, 0, None));
     let found = async |fixture: &Fixture| {
-        let findings = diagnosis::doctor(&fixture.env.admin().await?, &fixture.env.target, &[], true).await?;
+        let findings = diagnose(&fixture.env.admin().await?, &fixture.env.target, &[], true).await?;
         anyhow::Ok(findings.into_iter().find(|finding| finding.cause == FindingCode::UsefulRight))
     };
     let Some(finding) = found(&fixture).await? else { bail!("the doctor finds nothing") };

@@ -48,7 +48,7 @@ async fn prepare_all(sql: &Sql, script: &str, statements: &[Statement]) -> Resul
 #[tokio::test]
 async fn each_file_can_be_prepared_on_every_supported_schema() -> Result<()> {
     let mut statements = Vec::new();
-    for folder in ["postgres/src", "operator/src"] {
+    for folder in ["postgres/src", "lookup/src", "operator/src"] {
         read_statements(&Path::new(SOURCES).join(folder), &mut statements)?;
     }
     ensure!(!statements.is_empty(), "{SOURCES} has no SQL files");

@@ -6,14 +6,14 @@ use std::time::Duration;
 
 use indicatif::HumanCount;
 use postrider_relay::Reason;
+use postrider_terminal::suggest::{self, Events};
+use postrider_terminal::table::escape;
 
 use super::icons::icon;
 use super::labels::{self, Severity, duration};
 use super::markup::Markup;
 use super::sections::{command, time};
 use crate::health::{DeliveryState, HealthState, NotReady, Undelivered};
-use crate::output::suggest::{self, Events};
-use crate::output::table::escape;
 
 /// More events would push the figures off the screen.
 const EVENTS_MAX: usize = 3;

@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use indicatif::HumanCount;
 use postrider_relay::rfc3339;
+use postrider_terminal::table::bytes;
 
 use super::labels::{self, duration};
 use super::markup::Markup;
 use crate::health::{HealthState, LimitingAggregate, SlotFigures, Waiting};
 use crate::logs::recent::Recent;
-use crate::output::table::bytes;
 
 /// Formats a Unix timestamp in UTC.
 pub(super) fn time(unix_s: i64) -> String {

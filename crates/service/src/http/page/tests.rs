@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
+use postrider_config::Sources;
 use postrider_relay::{Reason, Snapshot};
 use tracing_subscriber::prelude::*;
 
 use super::*;
-use crate::config::Sources;
 use crate::health::{DeliveryState, Health, NotReady, Paused, Pending, SlotFigures, Undelivered, sample};
 
 fn page(set: &[&str]) -> Page {

@@ -1,11 +1,12 @@
 //! What a listener reveals, depending on its address and its token.
 
+use postrider_lookup::running_relay::Unacknowledged;
 use postrider_postgres::marking::Unmarked;
 use postrider_relay::{AggregateKey, Lsn, Outcome, OutcomeKind, Position, Reason, Snapshot};
 use tracing_subscriber::prelude::*;
 
 use super::*;
-use crate::health::{DeliveryState, LimitingAggregate, Paused, Unacknowledged, Undelivered, sample};
+use crate::health::{DeliveryState, LimitingAggregate, Paused, Undelivered, sample};
 
 /// Every value that can come from a row has this text.
 const NAME: &str = "ann@example.org";

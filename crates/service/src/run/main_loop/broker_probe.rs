@@ -2,10 +2,9 @@
 
 use futures_util::FutureExt as _;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
+use postrider_config::{Config, ConfigError, build};
 use postrider_rabbitmq::{Endpoint, ExchangeFound, Settings, WriteFound, inspect};
-
-use crate::config::{Config, ConfigError, build};
-use crate::output::table::escape;
+use postrider_terminal::table::escape;
 
 /// What a probe has found, from the best result to the worst. The texts are fit for the log.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]

@@ -4,14 +4,15 @@
 
 use std::time::{Duration, Instant};
 
+use postrider_config::{Config, ConfigError};
 use postrider_rabbitmq::State;
 use postrider_relay::Snapshot;
 use tracing::warn;
 
+use super::MainLoop;
 use super::broker_probe::BrokerProbe;
+use super::session::SessionState;
 use super::successor_search::{Search, SuccessorSearch};
-use super::{MainLoop, SessionState};
-use crate::config::{Config, ConfigError};
 use crate::run::source::EventSource;
 
 /// How long a relay leaves the slot to its successor before it competes again.

@@ -8,8 +8,8 @@ use tracing::warn;
 
 use super::{MainLoop, SessionState};
 use crate::health::{
-    Health, LimitingAggregate, NotReady, Paused, Pending, Scheduled, Spilled, Unacknowledged, Undelivered,
-    Waiting,
+    Health, LimitingAggregate, NotReady, Paused, Pending, Scheduled, Spilled, Undelivered, Waiting,
+    unacknowledged,
 };
 use crate::run::log_messages;
 use crate::run::source::{EventSource, NoSession};
@@ -73,7 +73,7 @@ impl<S: EventSource> MainLoop<S> {
             self.health_state.set_waiting(waiting);
             self.health_state.set_paused(paused);
             self.health_state.set_stuck(stuck);
-            self.health_state.set_unacknowledged(Unacknowledged::of(
+            self.health_state.set_unacknowledged(unacknowledged(
                 &self.relay,
                 &snapshot,
                 &self.last_known.source_identity,

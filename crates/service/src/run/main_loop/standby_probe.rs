@@ -5,6 +5,7 @@
 
 use std::time::{Duration, Instant};
 
+use postrider_config::{Config, ConfigError, build};
 use postrider_postgres::findings::check_takeover;
 use postrider_postgres::source::handover::{is_requested, offer};
 use postrider_postgres::source::watch::{Room, Watch};
@@ -15,9 +16,9 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tracing::{debug, info, warn};
 
+use super::MainLoop;
 use super::broker_probe::{Access, BrokerProbe};
-use super::{MainLoop, SessionState};
-use crate::config::{Config, ConfigError, build};
+use super::session::SessionState;
 use crate::health::NotReady;
 use crate::run::source::NoSession;
 

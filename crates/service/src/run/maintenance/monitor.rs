@@ -5,25 +5,25 @@ mod spill_log;
 
 use std::time::Instant;
 
+use postrider_config::Config;
+use postrider_lookup::http_client::queue_finder::QueueFinder;
 use postrider_relay::{Now, Relay, Snapshot};
 
-use crate::config::Config;
+use self::pause::{PauseDetector, QueueLookup};
+use self::spill_log::SpillLog;
 use crate::health::{Paused, Undelivered};
-use crate::http_client::queue_finder::QueueFinder;
-use pause::{PauseDetector, QueueLookup};
-use spill_log::SpillLog;
 
 /// What the main loop remembers between two updates of its health.
-pub(in crate::run) struct Monitor {
-    pub(in crate::run) pause: PauseDetector,
+pub(crate) struct Monitor {
+    pub(crate) pause: PauseDetector,
     queues: QueueLookup,
     stuck_queues: QueueLookup,
-    pub(in crate::run) spill_log: SpillLog,
-    pub(in crate::run) spill_bytes: u64,
+    pub(crate) spill_log: SpillLog,
+    pub(crate) spill_bytes: u64,
 }
 
 impl Monitor {
-    pub(super) fn new(config: &Config) -> Self {
+    pub(crate) fn new(config: &Config) -> Self {
         Self {
             pause: PauseDetector::new(Instant::now()),
             queues: QueueLookup::new(QueueFinder::new(config)),
@@ -33,7 +33,7 @@ impl Monitor {
         }
     }
 
-    pub(in crate::run) fn paused(&mut self, snapshot: &Snapshot) -> Option<Paused> {
+    pub(crate) fn paused(&mut self, snapshot: &Snapshot) -> Option<Paused> {
         let paused = self.pause.cause(snapshot.saturated)?.clone();
         let route = paused.exchange_of_queue().zip(paused.routing_key.as_deref());
         let queues = route.map_or_default(|route| self.queues.queues(route));
@@ -41,7 +41,7 @@ impl Monitor {
     }
 
     /// The events that keep failing. Queues are looked up for the oldest one that a queue may be rejecting.
-    pub(in crate::run) fn stuck(&mut self, relay: &Relay, now: Now) -> Vec<Undelivered> {
+    pub(crate) fn stuck(&mut self, relay: &Relay, now: Now) -> Vec<Undelivered> {
         let mut events: Vec<_> =
             relay.stuck_events(now).into_iter().filter_map(|event| Undelivered::stuck(event, now)).collect();
         for event in &mut events {

@@ -2,20 +2,23 @@
 
 use std::time::Duration;
 
+use postrider_lookup::pruning;
 use postrider_postgres::{Admin, Error, Pruned, Reason, Server, preflight, prune};
 use tokio::time::{Instant, sleep_until};
 use tracing::{debug, info, warn};
 
-use super::{Context, consumer_holds};
-use crate::consumers::pruning::{self, Compare};
+use super::{Context, Pruning, consumer_holds};
 
 /// Prunes every `prune.every_s` if `prune.older_than` is set. The next session repeats a cancelled run at once.
 pub(super) async fn run(context: &Context, server: &Server) {
-    let Context { config, next_prune, compare, .. } = context;
-    let Some((older_than, compare)) = config.prune.older_than.zip(*compare) else { return };
+    let Context { config, next_prune, .. } = context;
+    let Some(older_than) = config.prune.older_than.filter(|_| context.pruning == Pruning::AsConfigured)
+    else {
+        return;
+    };
     loop {
         sleep_until(next_prune.get()).await;
-        match Box::pin(prune(context, server, older_than, compare)).await {
+        match Box::pin(prune(context, server, older_than)).await {
             Ok(()) => {}
             // The error describes an interrupted backfill, but this relay is still sending the backfill.
             Err(Error::Stop(problem)) if problem.reason == Reason::ExistingRows => {
@@ -27,12 +30,7 @@ pub(super) async fn run(context: &Context, server: &Server) {
     }
 }
 
-async fn prune(
-    context: &Context,
-    server: &Server,
-    older_than: Duration,
-    compare: Compare,
-) -> Result<(), Error> {
+async fn prune(context: &Context, server: &Server, older_than: Duration) -> Result<(), Error> {
     let Context { config, target, .. } = context;
     let admin = Admin::connect(server).await?;
     for problem in preflight::check_event_times(&admin, target).await? {
@@ -40,7 +38,7 @@ async fn prune(
     }
     let limits = prune::Limits::read(&admin, target, prune::delivered_xid(&admin, target).await?).await?;
     prune::record_time(&admin).await?;
-    let clearance = pruning::clear(&admin, config, target, older_than, compare, true).await;
+    let clearance = pruning::clear(&admin, config, target, older_than, true).await;
     consumer_holds::update(context, &admin).await?;
     let clearance = clearance?;
     for reason in &clearance.held_by {

@@ -5,19 +5,19 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use postrider_config::{Config, Outbox, build};
 use postrider_postgres::marking::{self, LeftOut, Marker, Pass, Purpose, Unmarked};
 use postrider_postgres::{Admin, Error, RelayTarget, Server};
 use postrider_relay::{KeyColumns, RowFilter};
+use postrider_terminal::table::{count, escape_lines};
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::warn;
 
 use super::pace::{PAUSE, Pace};
 use super::receipt_writer::ReceiptWriter;
-use crate::config::{Config, Outbox, build};
 use crate::health::HealthState;
 use crate::metrics::Metrics;
-use crate::output::table::{count, escape_lines};
 use crate::run::reuse_or_connect;
 use crate::run::source::Session;
 
@@ -40,7 +40,7 @@ impl Logged {
 }
 
 /// The marker of a relay, which the main loop shares with the running task. It does nothing if marking is off.
-pub(in crate::run) struct MarkerTask {
+pub(crate) struct MarkerTask {
     outbox: Outbox,
     target: RelayTarget,
     filter: Option<RowFilter>,
@@ -56,7 +56,7 @@ pub(in crate::run) struct MarkerTask {
 }
 
 impl MarkerTask {
-    pub(in crate::run) fn new(
+    pub(crate) fn new(
         config: &Config,
         target: &RelayTarget,
         health_state: &Arc<HealthState>,
@@ -77,7 +77,7 @@ impl MarkerTask {
     }
 
     /// Forgets the previous session, and returns a writer for the same tables that this task will mark.
-    pub(in crate::run) fn start_session(&self, session: &Session) -> ReceiptWriter {
+    pub(crate) fn start_session(&self, session: &Session) -> ReceiptWriter {
         if self.outbox.marking().is_none() {
             return ReceiptWriter::default();
         }
@@ -88,12 +88,12 @@ impl MarkerTask {
     }
 
     /// The keys of the tables, if they were read since the last call. A migration can change them during a session.
-    pub(in crate::run) fn take_key_columns(&self) -> Option<Vec<KeyColumns>> {
+    pub(crate) fn take_key_columns(&self) -> Option<Vec<KeyColumns>> {
         self.keys.take()
     }
 
     /// Describes the rows that are left, for a relay that stops without a session.
-    pub(in crate::run) fn describe_last_count(&self) -> Option<String> {
+    pub(crate) fn describe_last_count(&self) -> Option<String> {
         let rows = Some(self.last_count.get()).filter(|rows| *rows > 0)?;
         Some(format!(
             "{} had not been marked as published when this relay was last active",
@@ -102,7 +102,7 @@ impl MarkerTask {
     }
 
     /// Periodically marks the delivered rows, if that is configured. Consecutive identical errors are logged only once.
-    pub(in crate::run) async fn run(&self, server: &Server) {
+    pub(crate) async fn run(&self, server: &Server) {
         let Self { target, health_state, .. } = self;
         if self.outbox.marking().is_none() {
             return;
@@ -146,14 +146,14 @@ impl MarkerTask {
     }
 
     /// Publishes the rows that are left, or `None` if the relay is not active.
-    pub(in crate::run) fn report(&self, unmarked: Option<Unmarked>) {
+    pub(crate) fn report(&self, unmarked: Option<Unmarked>) {
         self.metrics.set_unmarked_rows(unmarked.as_ref().map_or(0, |unmarked| unmarked.rows));
         self.health_state.update_peers(|peers| peers.unmarked = unmarked);
     }
 
     /// Writes the last marks after the relay has stored its final position, so that a poller does not repeat those rows. Describes
     /// the rows that are left, if there may be any.
-    pub(in crate::run) async fn finish(&self, server: &Server, limit: Duration) -> Option<String> {
+    pub(crate) async fn finish(&self, server: &Server, limit: Duration) -> Option<String> {
         self.outbox.marking()?;
         let passes = async {
             let admin = Admin::connect(server).await?;

@@ -4,10 +4,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use postrider_postgres::source::SlotProof;
+use postrider_config::Config;
+use postrider_postgres::source::{self, SlotProof};
 use postrider_postgres::{
     Admin, Continuity, DeliveredBefore, DeliveredPosition, Error, FatalProblem, Inspection, Progress, Reason,
-    Recovery, RelayTarget, SlotOptions, SlotRepair, Source, TimelineHistory, preflight, setup, source,
+    Recovery, RelayTarget, SlotOptions, SlotRepair, Source, TimelineHistory, preflight, setup,
 };
 use postrider_relay::{Columns, Lsn};
 use tracing::{info, warn};
@@ -15,7 +16,6 @@ use tracing::{info, warn};
 use super::facts::{Evidence, Facts, Holder, Slot};
 use super::plan::{Known, Outcome, Policy, Step, wanted_step};
 use super::{Database, drive};
-use crate::config::Config;
 use crate::metrics::Metrics;
 
 /// How long one automatic attempt to create a slot waits for open transactions.

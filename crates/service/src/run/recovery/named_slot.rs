@@ -1,12 +1,12 @@
 //! Runs the loop for `slot drop` and `slot advance`, which need neither the schema nor a relay's configuration.
 
+use postrider_config::Config;
 use postrider_postgres::{Admin, AdvanceTo, Error, setup};
 
 use super::driver::blocked_relay;
 use super::facts::Facts;
 use super::plan::{Known, Outcome, Policy, Step, wanted_step};
 use super::{Database, drive};
-use crate::config::Config;
 
 /// The slot on the command line, or else the configured one.
 pub struct NamedSlot<'a> {

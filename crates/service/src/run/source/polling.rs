@@ -9,11 +9,14 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::future::BoxFuture;
+use postrider_config as config;
+use postrider_config::{Config, ConfigError, build};
+use postrider_postgres::preflight;
 use postrider_postgres::preflight::tables::{self, Listed, Unlisted};
 use postrider_postgres::source::watch::{Next, Wait, Watch};
 use postrider_postgres::{
     Admin, Error, FatalProblem, Inspection, Lease, LeaseHolder, PollStream, RelayTarget, Server, Source,
-    TriggerVersions, preflight, source,
+    TriggerVersions, source,
 };
 use postrider_relay::{CheckId, CheckOutcome, Frame, Lsn, Watermark};
 use tokio::sync::watch;
@@ -22,7 +25,6 @@ use tracing::{info, warn};
 
 use super::reconnect::Reconnect;
 use super::{EventSource, Fence, IdScope, NoSession, Session, SourceEvent, check_at_startup};
-use crate::config::{self, Config, ConfigError, build};
 use crate::health::{self, HealthState, NotReady};
 use crate::run::recovery::driver::{Driver, GONE_BACK_ADVICE};
 

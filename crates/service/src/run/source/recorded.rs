@@ -7,6 +7,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use postrider_config::{Config, ConfigError};
 use postrider_postgres::source::watch::Watch;
 use postrider_postgres::{Admin, Error, FatalProblem, Inspection, Reason, StandbyFacts};
 use postrider_relay::{CheckId, Frame, Lsn, Watermark};
@@ -15,7 +16,6 @@ use tracing::warn;
 use super::polling::Polling;
 use super::replication::Replication;
 use super::{EventSource, NoSession, SourceEvent};
-use crate::config::{Config, ConfigError};
 use crate::health::{HealthState, NotReady, Source};
 use crate::metrics::Metrics;
 use crate::run::recovery::driver::{Driver, GONE_BACK_ADVICE};

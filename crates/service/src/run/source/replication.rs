@@ -29,6 +29,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use futures_util::future::BoxFuture;
+use postrider_config::{Config, ConfigError, build};
 use postrider_postgres::preflight::tables::Listed;
 use postrider_postgres::source::UNDECODABLE_ADVICE;
 use postrider_postgres::source::watch::Watch;
@@ -36,15 +37,14 @@ use postrider_postgres::{Admin, Error, FatalProblem, Reason, RelayTarget, Server
 use postrider_relay::{CheckId, Frame, Lsn, Watermark};
 use tokio::time::sleep_until;
 
+use self::connect::Found;
+use self::memory::Memory;
+use self::session::{SessionEnd, SlotSession};
 use super::reconnect::Reconnect;
 use super::{EventSource, NoSession, SourceEvent};
-use crate::config::{Config, ConfigError, build};
 use crate::health::NotReady;
 use crate::run::recovery::driver::{Driver, SlotStart};
 use crate::run::recovery::plan::Policy;
-use connect::Found;
-use memory::Memory;
-use session::{SessionEnd, SlotSession};
 
 /// The pause after the server has repeatedly failed to decode the WAL. Each attempt reads that WAL again, and fills both logs.
 const DECODING_PAUSE: Duration = Duration::from_secs(5);

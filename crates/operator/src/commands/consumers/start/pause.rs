@@ -3,11 +3,13 @@
 use std::time::{Duration, Instant};
 
 use anyhow::bail;
+use postrider_lookup::running_relay::has_active_relay;
 use postrider_postgres::{Admin, RelayTarget, preflight};
 use tokio::time::sleep;
 
-use crate::queries::replay::history::{Cut, Moment, new_xid};
-use crate::queries::{self, starts};
+use super::history::{Cut, Moment, new_xid};
+use super::queries::{active_session, request_pause};
+use crate::replays::control::replay_progress;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -37,9 +39,9 @@ impl<'a> Pause<'a> {
         patience: Duration,
     ) -> anyhow::Result<Self> {
         let slot = target.slot();
-        let (session, before) = (starts::active_session(admin, slot).await?, Moment::now(admin).await?);
+        let (session, before) = (active_session(admin, slot).await?, Moment::now(admin).await?);
         let end = Instant::now() + length;
-        let id = starts::request_pause(admin, slot, length.as_millis()).await?;
+        let id = request_pause(admin, slot, length.as_millis()).await?;
         let (pause_us, pause_xid) = (Moment::now(admin).await?.now_us, new_xid(admin).await?);
         wait_for_relay(admin, target, id, patience).await?;
         let reached = Instant::now();
@@ -54,9 +56,9 @@ impl<'a> Pause<'a> {
 
     /// Whether the relay has published nothing since [`Self::begin`] returned, and pauses for this much longer.
     pub(super) async fn lasts(&self, longer: Duration) -> anyhow::Result<bool> {
-        let (count, ..) = queries::replay_progress(self.admin, self.slot, self.id).await?;
+        let (count, ..) = replay_progress(self.admin, self.slot, self.id).await?;
         // A relay that takes over can send timers before it reads the request.
-        let session = starts::active_session(self.admin, self.slot).await?;
+        let session = active_session(self.admin, self.slot).await?;
         Ok(count == 1 && session.is_some() && session == self.session && Instant::now() + longer < self.end)
     }
 }
@@ -72,7 +74,7 @@ async fn wait_for_relay(
     loop {
         // The relay reports the request before it acknowledges it.
         let confirmed = preflight::confirmed(admin, target).await?;
-        if queries::replay_progress(admin, target.slot(), id).await?.0 > 0 {
+        if replay_progress(admin, target.slot(), id).await?.0 > 0 {
             return Ok(());
         }
         if confirmed >= Some(end) {
@@ -83,7 +85,7 @@ async fn wait_for_relay(
         if confirmed != position {
             (position, moved) = (confirmed, Instant::now());
         } else if moved.elapsed() >= patience {
-            if queries::has_active_relay(admin, target).await? {
+            if has_active_relay(admin, target).await? {
                 bail!("reach the relay: it makes no progress. See postrider status");
             }
             bail!("reach the relay: none is running. Start it with postrider run");

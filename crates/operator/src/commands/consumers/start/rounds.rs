@@ -3,20 +3,20 @@
 use std::collections::HashSet;
 
 use anyhow::bail;
+use postrider_config::{Config, Consumer, build};
+use postrider_lookup::events::mapper::{RowMapper, messages_of, route_of};
 use postrider_postgres::{Admin, RelayTarget, preflight};
 use postrider_relay::{MappingSettings, Position, ShellCommand};
-use postrider_service::config::{Config, Consumer, build};
-use postrider_service::output::notice;
-use postrider_service::output::progress::Progress;
+use postrider_service::run::recovery::driver::APPROXIMATE_ORDER;
+use postrider_terminal::notice;
+use postrider_terminal::progress::Progress;
 use sha2::{Digest as _, Sha256};
 
+use super::history::{Cut, Flags, Remainder};
 use super::sender::{Backlog, Sender};
-use crate::commands::backfill::APPROXIMATE_ORDER;
-use crate::commands::replay::choice::{apply_decisions, messages_of, route_of};
-use crate::commands::selection::RowMapper;
-use crate::queries::replay::history::{Cut, Flags, Remainder};
-use crate::queries::replay::reader::{PlanReader, PlannedRow};
-use crate::queries::replay::{ReplayPlan, ReplayTo};
+use crate::replays::decisions::apply_decisions;
+use crate::replays::plan::{ReplayPlan, ReplayTo};
+use crate::replays::reader::{PlanReader, PlannedRow};
 
 pub(super) struct Rounds<'a> {
     admin: &'a Admin,

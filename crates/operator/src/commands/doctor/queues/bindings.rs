@@ -2,12 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use postrider_service::http_client::management::Management;
+use postrider_lookup::http_client::management::Management;
 
 use super::{Binding, Exchange};
 use crate::commands::doctor::finding::{Finding, Level};
 use crate::commands::doctor::list::Code;
-use crate::commands::queue::why_nothing_matches;
+use crate::queues::why_nothing_matches;
 
 /// `bindings` has each binding with the name of its source.
 pub(super) async fn check(

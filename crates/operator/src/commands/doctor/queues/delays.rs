@@ -2,9 +2,10 @@
 
 use serde_json::json;
 
+use super::Queue;
 use super::policy::Policy;
-use super::{Finding, Level, Queue};
 use crate::commands::doctor::definitions::command;
+use crate::commands::doctor::finding::{Finding, Level};
 use crate::commands::doctor::list::Code;
 
 const KEY: &str = "delayed-retry-type";

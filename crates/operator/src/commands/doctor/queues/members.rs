@@ -4,7 +4,8 @@ use std::collections::BTreeSet;
 
 use postrider_relay::ShellCommand;
 
-use super::{Finding, Level, Queue};
+use super::Queue;
+use crate::commands::doctor::finding::{Finding, Level};
 use crate::commands::doctor::list::Code;
 
 /// With fewer queues than this, a shared leader is likely to be a coincidence.

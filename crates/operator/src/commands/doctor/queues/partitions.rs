@@ -2,10 +2,10 @@
 //!
 //! Khepri stores the ring of a consistent-hash exchange. Mnesia rebuilds it at each start, in no fixed order.
 
-use postrider_service::http_client::management::{Management, Unauthorized};
+use postrider_lookup::http_client::management::{Management, Unauthorized};
 use serde::Deserialize;
 
-use super::{Finding, Level};
+use crate::commands::doctor::finding::{Finding, Level};
 use crate::commands::doctor::list::Code;
 
 #[derive(Deserialize)]

@@ -2,10 +2,11 @@
 
 use serde_json::{Map, Value, json};
 
+use super::Queue;
 use super::policy::Policy;
 use super::settings::DEFAULT_DELIVERY_LIMIT;
-use super::{Finding, Level, Queue};
 use crate::commands::doctor::definitions::{self, DEAD_LETTERS};
+use crate::commands::doctor::finding::{Finding, Level};
 use crate::commands::doctor::list::Code;
 
 /// Returns one finding per problem, listing all affected queues.

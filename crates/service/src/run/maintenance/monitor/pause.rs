@@ -6,11 +6,11 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use postrider_lookup::http_client::queue_finder::QueueFinder;
 use tokio::task::JoinSet;
 use tracing::warn;
 
 use crate::health::Paused;
-use crate::http_client::queue_finder::QueueFinder;
 
 /// Finding the cause visits every event in memory, so it happens only once per interval.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -19,7 +19,7 @@ const BURST_INTERVALS: u32 = 5;
 const FIND_QUEUES_EVERY: Duration = Duration::from_secs(10);
 
 /// Measures for how long the buffer is full, and remembers why.
-pub(in crate::run) struct PauseDetector {
+pub(crate) struct PauseDetector {
     interval_start: Instant,
     last_seen: Instant,
     was_full: bool,
@@ -30,13 +30,13 @@ pub(in crate::run) struct PauseDetector {
 }
 
 impl PauseDetector {
-    pub(super) fn new(now: Instant) -> Self {
+    pub(crate) fn new(now: Instant) -> Self {
         let full_time = Duration::ZERO;
         Self { interval_start: now, last_seen: now, was_full: false, full_time, intervals: 0, cause: None }
     }
 
     /// Records the state of the buffer, which holds until the next call.
-    pub(in crate::run) fn observe(
+    pub(crate) fn observe(
         &mut self,
         now: Instant,
         is_full: bool,
@@ -60,7 +60,7 @@ impl PauseDetector {
     }
 
     /// What pauses reading. `is_stuck` says that no event has completed for a while.
-    pub(super) fn cause(&self, is_stuck: bool) -> Option<&Paused> {
+    pub(crate) fn cause(&self, is_stuck: bool) -> Option<&Paused> {
         self.cause.as_ref().filter(|_| is_stuck || self.intervals >= BURST_INTERVALS)
     }
 }

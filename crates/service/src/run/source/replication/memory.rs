@@ -2,13 +2,13 @@
 
 use std::time::SystemTime;
 
+use postrider_config::Config;
 use postrider_postgres::{DeliveredPosition, Inspection, StandbyFacts};
 use postrider_relay::Lsn;
 use tracing::warn;
 
 use super::decoding_failure::DecodingFailure;
 use super::protocol_choice::ProtocolChoice;
-use crate::config::Config;
 
 /// The state that a session updates, and that survives its end.
 pub(super) struct Memory {

@@ -5,10 +5,9 @@
 
 use std::time::{Duration, Instant};
 
+use postrider_config::Config;
 use postrider_postgres::source::{Obstacle, Protocol};
 use postrider_relay::Lsn;
-
-use crate::config::Config;
 
 /// How long the relay keeps protocol 1 after it has read the transaction. Each further fallback multiplies this time.
 const FIRST_STAY: Duration = Duration::from_secs(5);

@@ -1,0 +1,35 @@
+//! The arguments of `postrider replay`.
+
+use clap::Args;
+
+use crate::arguments::{Output, WaitArgs, amqp_name};
+use crate::selection::options::Selector;
+
+#[derive(Debug, Args)]
+pub(crate) struct Replay {
+    /// Cancel all unfinished replays, so that their unsent events are dropped
+    #[arg(long, conflicts_with_all = ["queue", "exchange", "include_filtered", "dry_run", "id", "aggregate", "types", "since", "until", "all"])]
+    pub(crate) cancel: bool,
+    /// Publish to this queue only, and only the events that it is bound for
+    #[arg(long, value_name = "NAME", value_parser = amqp_name, conflicts_with = "exchange")]
+    pub(crate) queue: Option<String>,
+    /// A pattern with which that queue is bound, if no consumer's description gives it (repeatable)
+    #[arg(long, value_name = "PATTERN", requires = "queue", conflicts_with = "exchange")]
+    pub(crate) bind: Vec<String>,
+    /// Publish to this exchange instead of the configured one
+    #[arg(long, value_name = "NAME", value_parser = amqp_name)]
+    pub(crate) exchange: Option<String>,
+    /// Also publish rows that do not match `outbox.only`, for example because a status column has changed
+    #[arg(long)]
+    pub(crate) include_filtered: bool,
+    /// Count the matching events without publishing them
+    #[arg(long)]
+    pub(crate) dry_run: bool,
+    #[command(flatten)]
+    pub(crate) waiting: WaitArgs,
+    #[command(flatten)]
+    pub(crate) output: Output,
+    // Must be last: clap applies its help heading to all later arguments.
+    #[command(flatten)]
+    pub(crate) filter: Selector,
+}

@@ -1,0 +1,39 @@
+//! The arguments of `postrider scheduled`.
+
+use clap::Subcommand;
+
+use crate::arguments::Output;
+use crate::decisions::arguments::{Filter, RequestArgs};
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum Scheduled {
+    /// List pending events, earliest due time first
+    List {
+        /// The maximum number of events to print
+        #[arg(long, value_name = "EVENTS", default_value_t = 1000, value_parser = clap::value_parser!(u64).range(1..))]
+        limit: u64,
+        #[command(flatten)]
+        output: Output,
+        #[command(flatten)]
+        filter: Filter,
+    },
+    /// Publish pending events now, before they are due
+    Send(RequestArgs),
+    /// Rebuild the messages of pending events with the current configuration
+    Remap {
+        #[command(flatten)]
+        output: Output,
+        #[command(flatten)]
+        filter: Filter,
+    },
+    /// Cancel pending events so that they are never published
+    Cancel {
+        /// Confirm that consumers will not receive these events
+        #[arg(long)]
+        yes: bool,
+        #[command(flatten)]
+        output: Output,
+        #[command(flatten)]
+        filter: Filter,
+    },
+}
