@@ -27,7 +27,6 @@ pub enum State {
 
 /// One element of the `--json` output.
 #[derive(Default, Serialize)]
-#[expect(clippy::struct_field_names, reason = "the fields are JSON keys")]
 pub struct Event {
     /// Null if ids are derived from positions and the relay has not stored the event.
     pub message_id: Option<String>,

@@ -124,6 +124,7 @@ fn ceiling(target: &str) -> LevelFilter {
 
 #[cfg(test)]
 mod tests {
+    use postrider_config::log_level::check;
     use std::sync::{Arc, Mutex};
 
     use super::*;

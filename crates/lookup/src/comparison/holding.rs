@@ -6,7 +6,7 @@ use crate::evidence::scan::Age;
 
 /// Counts the events that hold pruning back.
 #[derive(Default)]
-pub struct Holding {
+pub(crate) struct Holding {
     /// Later events do not count, because their rows stay anyway.
     pub cutoff_us: i64,
     /// The consumer has begun with the history, which includes the rows that are older than the relay.

@@ -125,6 +125,8 @@ impl std::fmt::Display for Management {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
     use rustls::ServerConfig;
     use rustls::pki_types::pem::PemObject;
     use testenv::process::{Account, WorkDir};
