@@ -389,7 +389,7 @@ create table if not exists postrider.quarantine (
     changed_by     text,
     outbox_id      text,                    -- the id of the outbox row, which prune keeps
     cause          text,                    -- why it failed (route, message, follower) or waits (busy_aggregate,
-                                            -- rejecting_route, replay, due_time), or erased; null in rows of earlier releases
+                                            -- rejecting_route, replay, due_time), or erased
     due_at         timestamptz,
     replay_id      bigint,                  -- the replay that sent it: an id of postrider.command
     row_key        jsonb,                   -- as in postrider.receipt, while the outbox row waits for its mark
@@ -417,6 +417,22 @@ if exists (select from pg_class c where c.relnamespace = to_regnamespace('postri
         add column if not exists replay_id bigint,
         add column if not exists row_key jsonb,
         add column if not exists revived jsonb;
+end if;
+
+-- The first releases recorded the cause of a failure, and an erasure, only in the text. Version 17 has it in the column.
+if exists (select from pg_class where relnamespace = to_regnamespace('postrider') and relname = 'quarantine'
+        and has_table_privilege(oid, 'update'))
+    and not exists (select from pg_proc where pronamespace = to_regnamespace('postrider') and proname = 'schema_version'
+        and substring(prosrc from '[0-9]+')::integer >= 17) then
+    step := 'causes in the table postrider.quarantine';
+    update postrider.quarantine set cause = 'erased'
+    where detail = 'erased' and body is null and aggregate_id is null and cause is distinct from 'erased';
+    update postrider.quarantine
+    set cause = case
+        when reason = 'follower' then 'follower'
+        when reason in ('unrouted', 'unconfirmed') or reason = 'channel_closed' and detail ~ '^(not tried|[^:]*: 40[34] )' then 'route'
+        else 'message' end
+    where cause is null and state in ('parked', 'released');
 end if;
 
 -- A receipt says that the event of an outbox row was delivered or given up. The relay writes it before it acknowledges the
@@ -1223,7 +1239,7 @@ $$;
 comment on function postrider.emitted() is 'Returns the events in postrider.outbox, for an application''s tests.';
 
 -- Raise the version in each release that changes a file other than those of the inbox.
-create or replace function postrider.schema_version() returns integer language sql immutable as $$ select 16 $$;
+create or replace function postrider.schema_version() returns integer language sql immutable as $$ select 17 $$;
 comment on function postrider.schema_version() is
     'Returns the version of the objects in this schema, except those of the inbox.';
 

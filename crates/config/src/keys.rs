@@ -541,7 +541,7 @@ const RECOVER: &[Key] = &[
         "failover",
         Bool,
         Is("true"),
-        "Whether `doctor` expects a failover slot (PostgreSQL 17 and later), and `recover.auto` recreates one as such. \
+        "Whether the slot is created as a failover slot (PostgreSQL 17 and later), and `doctor` expects one. \
          Turn it off if Patroni copies the slot.",
     ),
 ];

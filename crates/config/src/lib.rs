@@ -266,19 +266,6 @@ impl Config {
     }
 }
 
-impl Recover {
-    /// Adds `--no-failover` to the steps of a fix that may create the slot, because those commands do not read this section.
-    pub fn adapt_fix(self, steps: &mut [String]) {
-        const COMMANDS: [&str; 3] = ["postrider init", "postrider recover", "postrider slot create"];
-        for step in steps {
-            let may_create = COMMANDS.iter().any(|it| step.starts_with(it)) && !step.contains("--inbox");
-            if may_create && !self.failover {
-                step.push_str(" --no-failover");
-            }
-        }
-    }
-}
-
 /// The `[polling]` section.
 #[derive(Clone, Copy, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]

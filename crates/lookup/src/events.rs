@@ -12,6 +12,7 @@ use postrider_postgres::outbox_table::{INTEGERS, Outbox, UUID};
 use postrider_postgres::quarantine::spellings::canonical_uuid;
 use postrider_postgres::quarantine::view::SCAN_TIMEOUT;
 use postrider_postgres::source::backfill::{frames, order};
+use postrider_postgres::sql::period::Period;
 use postrider_postgres::sql::quote::{comma_list, quoted};
 use postrider_postgres::{Admin, Error, FatalProblem, Reason, RelayTarget, TableName, literal, source};
 use postrider_relay::{AggregateKey, Columns, Frame, Role};
@@ -141,27 +142,12 @@ impl EventFilter {
             let all: Vec<String> = self.aggregates.iter().flat_map(AggregateKey::readings).map(one).collect();
             terms.push(format!("({})", all.join(" or ")));
         }
-        terms.extend(self.time_terms(&outbox.time().unwrap_or_default(), outbox.due_time().as_deref()));
+        terms.extend(self.period().terms(&outbox.time().unwrap_or_default(), outbox.due_time().as_deref()));
         if terms.is_empty() { "true".to_owned() } else { terms.join(" and ") }
     }
 
-    /// SQL conditions on the later of two times, written so that an index on each of them applies.
-    ///
-    /// Without `until`, a period that has begun ends now. It would otherwise include every pending timer.
-    pub(crate) fn time_terms(&self, time: &str, due: Option<&str>) -> Vec<String> {
-        let timestamp = |text: &String| format!("{}::timestamptz", literal(text));
-        let since = self.since.as_ref().map(timestamp).map(|since| match due {
-            None => format!("{time} >= {since}"),
-            Some(due) if self.until.is_some() => format!("({time} >= {since} or {due} >= {since})"),
-            Some(due) => format!(
-                "({time} >= {since} or {due} between {since} and case when {since} > now() then 'infinity' else now() end)"
-            ),
-        });
-        let until = self.until.as_ref().map(timestamp).map(|until| match due {
-            None => format!("{time} < {until}"),
-            Some(due) => format!("{time} < {until} and ({due} < {until}) is not false"),
-        });
-        since.into_iter().chain(until).collect()
+    fn period(&self) -> Period<'_> {
+        Period { since: self.since.as_deref(), until: self.until.as_deref() }
     }
 
     /// Checks that the table has ids if this filter names any. Generated ids exist only in messages and stored events.

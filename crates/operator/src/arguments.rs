@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
+use postrider_config::Config;
 use postrider_postgres::SlotOptions;
 
 /// Options of the commands that submit a request to the running relay.
@@ -32,14 +33,17 @@ pub(crate) struct SlotCreation {
     /// How long to wait for open transactions that block the creation of the slot
     #[arg(long, value_name = "SECONDS", default_value_t = 60, value_parser = time::seconds)]
     wait: u64,
-    /// Create the slot without the `failover` option of PostgreSQL 17 and later
+    /// Create the slot without the `failover` option of PostgreSQL 17 and later, whatever `recover.failover` says
     #[arg(long)]
     no_failover: bool,
 }
 
 impl SlotCreation {
-    pub(crate) fn options(self) -> SlotOptions {
-        SlotOptions { wait: Duration::from_secs(self.wait), failover: !self.no_failover }
+    pub(crate) fn options(self, config: &Config) -> SlotOptions {
+        SlotOptions {
+            wait: Duration::from_secs(self.wait),
+            failover: config.recover.failover && !self.no_failover,
+        }
     }
 }
 

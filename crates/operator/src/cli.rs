@@ -125,8 +125,8 @@ impl Command {
             Self::Prune(Prune { older_than, .. }) | Self::Inbox(Inbox::Prune { older_than, .. }) => {
                 Some(*older_than)
             }
-            Self::Quarantine(Quarantine::Discard { args, .. }) => args.filter("discard").ok()?.older_than,
-            Self::Scheduled(Scheduled::Cancel { filter, .. }) => filter.to_query().older_than,
+            Self::Quarantine(Quarantine::Discard { args, .. }) => args.filter.older_than,
+            Self::Scheduled(Scheduled::Cancel { filter, .. }) => filter.older_than,
             _ => None,
         }
     }
@@ -184,6 +184,8 @@ mod tests {
             "quarantine list --id a --id b --aggregate order/1 --reason unrouted --older-than 7d",
             "quarantine show --position 0/16B3748/3 --payload --json",
             "quarantine retry --all --wait 5",
+            "quarantine retry --type placed --since 2h --until 1h",
+            "inbox retry --consumer w --id a --id b",
             "quarantine discard --all --no-wait --yes",
             "prune --older-than 7d --dry-run --json",
             "prune --older-than 7d --yes",
@@ -216,6 +218,7 @@ mod tests {
             "quarantine list --reason tired",
             "quarantine list --position 0/1",
             "quarantine retry --all --id a",
+            "quarantine discard --all --type a",
             "quarantine retry --all --wait 5 --no-wait",
             "prune",
             "prune --older-than 7d --yes --dry-run",

@@ -18,12 +18,17 @@ use postrider_terminal::table::{escape, or_dash};
 
 use crate::connection::connect_to_relay;
 use crate::selection;
+use crate::selection::options::Selector;
 
-/// Connects, and checks that `filter` can find the stored events that it names.
-pub(crate) async fn connect_for(config: &Config, filter: &Filter, intent: Intent) -> anyhow::Result<Admin> {
+/// Connects, evaluates the options, and checks that they can find the stored events that they name.
+pub(crate) async fn connect_for(
+    config: &Config,
+    args: &Selector,
+    intent: Intent,
+) -> anyhow::Result<(Admin, Filter)> {
     let admin = connect_to_relay(config, intent).await?;
     preflight::require_set_up(&admin).await?;
-    for key in &filter.aggregates {
+    for key in &args.aggregate {
         if let Err(refusal) = selection::check_aggregates(config, std::slice::from_ref(key))
             // The lists print the name under which an event is stored, and that name finds it.
             && !has_stored_events(&admin, &config.postgres.slot, key).await?
@@ -31,7 +36,18 @@ pub(crate) async fn connect_for(config: &Config, filter: &Filter, intent: Intent
             return Err(refusal.into());
         }
     }
-    Ok(admin)
+    let (since, until) = selection::resolve_period(&admin, args).await?;
+    let filter = Filter {
+        ids: args.id.clone(),
+        aggregates: args.aggregate.clone(),
+        types: args.types.clone(),
+        since,
+        until,
+        reasons: args.reason.clone(),
+        older_than: args.older_than,
+        positions: args.position.clone(),
+    };
+    Ok((admin, filter))
 }
 
 /// The number of full rows fetched per query.

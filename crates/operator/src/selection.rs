@@ -39,12 +39,30 @@ pub(crate) fn target(config: &Config, table: Option<&TableName>) -> anyhow::Resu
     }
 }
 
-/// Evaluates `--since` and `--until`, and prints how they were understood.
+/// The filter for the outbox tables.
 pub(crate) async fn resolve(
     admin: &Admin,
     target: &RelayTarget,
     args: &Selector,
 ) -> anyhow::Result<EventFilter> {
+    let (since, until) = resolve_period(admin, args).await?;
+    if since.is_some() || until.is_some() {
+        check_event_times(admin, target).await?;
+    }
+    Ok(EventFilter {
+        ids: args.id.clone(),
+        aggregates: args.aggregate.clone(),
+        types: args.types.clone(),
+        since,
+        until,
+    })
+}
+
+/// Evaluates `--since` and `--until`, and prints how they were understood.
+pub(crate) async fn resolve_period(
+    admin: &Admin,
+    args: &Selector,
+) -> anyhow::Result<(Option<String>, Option<String>)> {
     let resolve = async |option: &str, time: Option<&Time>| {
         let Some(time) = time else { return Ok(None) };
         let resolved = resolve_time(admin, &time.text, time.ago_s).await?.map_err(|why| {
@@ -58,19 +76,10 @@ pub(crate) async fn resolve(
     };
     let since = resolve("--since", args.since.as_ref()).await?;
     let until = resolve("--until", args.until.as_ref()).await?;
-    if since.is_some() || until.is_some() {
-        check_event_times(admin, target).await?;
-    }
     // The times are in ISO 8601 and UTC, so their first 19 characters can be compared.
     let seconds = |time: &Option<String>| time.as_deref().and_then(|time| time.get(..19)).map(str::to_owned);
     if seconds(&since).zip(seconds(&until)).is_some_and(|(since, until)| since > until) {
         notice("--since is later than --until, so no event matches");
     }
-    Ok(EventFilter {
-        ids: args.id.clone(),
-        aggregates: args.aggregate.clone(),
-        types: args.types.clone(),
-        since,
-        until,
-    })
+    Ok((since, until))
 }

@@ -2,6 +2,7 @@
 
 pub(crate) mod checkpoint;
 pub mod decisions_seen;
+pub mod period;
 pub(crate) mod pieces;
 pub mod position;
 pub mod quote;

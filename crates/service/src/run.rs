@@ -81,8 +81,7 @@ pub async fn run(loaded: Loaded, recent: Recent) -> anyhow::Result<ExitCode> {
             );
             ExitCode::SUCCESS
         }
-        Exit::Fatal(mut problem) => {
-            config.recover.adapt_fix(&mut problem.cure);
+        Exit::Fatal(problem) => {
             error!("{problem}");
             ExitCode::FAILURE
         }

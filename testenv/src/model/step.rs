@@ -363,8 +363,8 @@ impl Step {
             }
         }
         named.extend([Selector::All, Selector::AnyAge, Selector::Old]);
-        let (mut of_rows, mut of_stored) = (named.clone(), named);
-        of_rows.extend(Route::ALL.iter().copied().map(Selector::Type));
+        named.extend(Route::ALL.iter().copied().map(Selector::Type));
+        let (of_rows, mut of_stored) = (named.clone(), named);
         of_stored.extend(Reason::ALL.iter().copied().map(Selector::Reason));
         of_stored.extend(
             labels.iter().flat_map(|&label| [Selector::Position(label), Selector::SecondPosition(label)]),

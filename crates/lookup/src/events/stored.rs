@@ -19,8 +19,8 @@ use super::{EventFilter, unix_us};
 /// The SQL condition that the row `q` is the copy that a replay has made.
 pub const IS_REPLAY: &str = "(q.replay_id is not null or q.headers::text like '%\"postrider_replay\"%')";
 
-/// The SQL condition that the row `q` was erased. Release 0.2.0 recorded that only in `detail`.
-pub const IS_ERASED: &str = "(q.cause is not distinct from 'erased' or q.detail = 'erased' and q.body is null and q.aggregate_id is null)";
+/// The SQL condition that the row `q` was erased.
+pub const IS_ERASED: &str = "(q.cause is not distinct from 'erased')";
 
 /// The SQL condition that the application has cancelled the event of the row `q`, but only after its due time.
 const IS_CANCELLED_LATE: &str = "(
@@ -78,7 +78,7 @@ impl EventFilter {
         if !self.types.is_empty() {
             terms.push(format!("q.event_type = any ({})", text_array(&self.types)));
         }
-        terms.extend(self.time_terms("q.committed_at", Some("q.due_at")));
+        terms.extend(self.period().stored_terms());
         terms.join(" and ")
     }
 }

@@ -179,10 +179,6 @@ fn judge(event: &mut Event, row: &FoundRow, due_us: Option<i64>, now_us: i64, co
     let is_cancelled = row.is_cancelled_before(due_us);
     let has_filter = !config.outbox.only.is_empty();
     let is_early = due_us.is_some_and(|due_us| due_us > now_us);
-    let fix = |mut steps: Vec<String>| {
-        config.recover.adapt_fix(&mut steps);
-        steps.join("; ")
-    };
     let (state, detail, next_step) = match &row.proof {
         // `postrider.cancellation` stores the time at which `cancel` was called. The transaction may have committed
         // later.
@@ -195,13 +191,13 @@ fn judge(event: &mut Event, row: &FoundRow, due_us: Option<i64>, now_us: i64, co
         ),
         _ if is_cancelled => (State::Cancelled, "it was cancelled before it was due".to_owned(), None),
         RowProof::Unusable(problem) => {
-            let cure = Some(fix(problem.cure.clone())).filter(|cure| !cure.is_empty());
+            let cure = Some(problem.cure.join("; ")).filter(|cure| !cure.is_empty());
             (State::Unknown, problem.what.clone(), cure.or_else(|| Some("postrider doctor".to_owned())))
         }
         RowProof::Gap(gap) => (
             State::Unknown,
             format!("it may be in a gap, because {gap}"),
-            Some(fix(vec!["postrider recover".to_owned()])),
+            Some("postrider recover".to_owned()),
         ),
         RowProof::Skipped => (
             State::Unknown,

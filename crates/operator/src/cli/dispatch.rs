@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use clap::CommandFactory as _;
 use postrider_config::age::in_words;
 use postrider_config::{Loaded, Sources};
-use postrider_postgres::{Error, Server};
+use postrider_postgres::Server;
 use postrider_service::logs::recent::Recent;
 use postrider_service::{logs, run};
 use postrider_terminal::notice;
@@ -47,12 +47,8 @@ fn start_configured(cli: Cli) -> anyhow::Result<ExitCode> {
     }
     let runtime = runtime_for(&cli.command)?;
     runtime.block_on(use_only_relay(&cli.command, &mut loaded))?;
-    let recover = loaded.config.recover;
-    let mut result = runtime.block_on(dispatch(cli.command, loaded, recent));
+    let result = runtime.block_on(dispatch(cli.command, loaded, recent));
     runtime.block_on(Server::finish_cancel_requests());
-    if let Some(Error::Stop(problem)) = result.as_mut().err().and_then(anyhow::Error::downcast_mut) {
-        recover.adapt_fix(&mut problem.cure);
-    }
     result
 }
 

@@ -8,16 +8,18 @@ use std::time::{Duration, Instant, SystemTime};
 
 use postrider_postgres::connect::client::Parameter;
 use postrider_postgres::connect::sqlstate::Operation;
-use postrider_postgres::quarantine::spellings::{aggregate_hashes, id_spellings};
+use postrider_postgres::quarantine::filter::Condition;
+use postrider_postgres::quarantine::view::query_quarantine;
 use postrider_postgres::quarantine::view::{SCAN_TIMEOUT, events_at, scheduled_positions};
 use postrider_postgres::sql::decisions_seen::DecisionsSeen;
 use postrider_postgres::sql::position;
 use postrider_postgres::sql::quote::quoted;
 use postrider_postgres::sql::state::RowState::{Delivered, Discarded, Parked, Released};
+use postrider_postgres::sql::state::UNDELIVERED;
 use postrider_postgres::{
     Admin, Error, FatalProblem, Filter, ParkedEvent, Reason, RelayTarget, Source, preflight,
 };
-use postrider_relay::{Lsn, OperatorAction, Position, Reason as Failure};
+use postrider_relay::{Lsn, OperatorAction, Position};
 use serde::Deserialize;
 use tokio_postgres::Row;
 use tokio_postgres::types::{PgLsn, Type};
@@ -82,31 +84,41 @@ struct Selection {
 }
 
 impl Selection {
+    /// A row that blocks its aggregate stands for the whole aggregate.
     async fn of_quarantined(
         admin: &Admin,
         slot: &str,
         verb: OperatorAction,
         filter: &Filter,
     ) -> Result<Self, Error> {
-        fn unless_empty<T>(list: Vec<T>) -> Option<Vec<T>> {
-            Some(list).filter(|list| !list.is_empty())
-        }
         // A discard applies only to the matching rows, never to the rest of their aggregates.
         let is_whole = verb != OperatorAction::Discard || filter.is_by_aggregate();
-        let (commit_lsns, indexes) = position::of_all(&filter.positions);
-        let parameters: [Parameter<'_>; 9] = [
-            (&slot, Type::TEXT),
-            (&verb.as_str(), Type::TEXT),
-            (&unless_empty(id_spellings(&filter.ids)), Type::TEXT_ARRAY),
-            (&unless_empty(aggregate_hashes(&filter.aggregates)), Type::BYTEA_ARRAY),
-            (&unless_empty(filter.reasons.iter().copied().map(Failure::as_str).collect()), Type::TEXT_ARRAY),
-            (&unless_empty(commit_lsns), Type::PG_LSN_ARRAY),
-            (&indexes, Type::INT8_ARRAY),
-            (&filter.older_than.map(|age| age.as_secs_f64()), Type::FLOAT8),
-            (&is_whole, Type::BOOL),
-        ];
-        let row =
-            &query(admin, "select the events", include_str!("requests/select.sql"), &parameters).await?[0];
+        let mut condition = Condition::of(slot, filter);
+        condition.in_states(UNDELIVERED);
+        let applies = match verb {
+            OperatorAction::Retry => "q.state = 'parked'",
+            OperatorAction::Park => "q.state = 'released'",
+            OperatorAction::Discard => "true",
+        };
+        condition.require(applies);
+        let statement = format!(
+            "with chosen as materialized (
+               select commit_lsn, index, case when {is_whole} and scope = 'key' then aggregate_key end as key
+               from postrider.quarantine q where {}),
+             keys as materialized (select distinct key from chosen where key is not null)
+             select array(select key from keys) as aggregates,
+               coalesce(array_agg(commit_lsn) filter (where key is null), '{{}}') as commit_lsns,
+               coalesce(array_agg(index) filter (where key is null), '{{}}') as indexes,
+               count(*) as events, pg_current_snapshot()::text as snapshot,
+               (select coalesce(sum(unit.rows), 0)::bigint from keys k, lateral (
+                 -- In WHERE, the condition on the action would let the planner scan quarantine_released once for each aggregate.
+                 select count(*) filter (where {applies}) as rows from postrider.quarantine q
+                 where slot = $1 and aggregate_key = k.key and state in {UNDELIVERED} and scope = 'key') unit)
+                 - count(key) as followers
+             from chosen",
+            condition.text()
+        );
+        let row = &query_quarantine(admin, "select the events", &statement, &condition).await?[0];
         Ok(Self {
             aggregates: row.get("aggregates"),
             commit_lsns: row.get("commit_lsns"),

@@ -297,7 +297,8 @@ impl Backlog {
 }
 
 fn event_filter(filter: &Filter) -> EventFilter {
-    EventFilter { ids: filter.ids.clone(), aggregates: filter.aggregates.clone(), ..EventFilter::default() }
+    let Filter { ids, aggregates, types, since, until, .. } = filter.clone();
+    EventFilter { ids, aggregates, types, since, until }
 }
 
 fn count_where(outbox: &Outbox, condition: &str) -> String {

@@ -32,7 +32,7 @@ use crate::exit::failure;
 /// The driver of a command that may create a slot.
 pub(crate) fn driver(config: &Config, policy: Policy, creation: SlotCreation) -> Driver {
     let mut driver = Driver::new(config, policy);
-    (driver.options, driver.on_progress) = (creation.options(), print_progress);
+    (driver.options, driver.on_progress) = (creation.options(config), print_progress);
     driver
 }
 

@@ -1,5 +1,5 @@
-//! Translates an operator's selection of quarantine rows into a WHERE clause. User input is always passed as
-//! parameters and never becomes part of the SQL text.
+//! Translates an operator's selection of quarantine rows into a WHERE clause. What the user has typed is passed as
+//! parameters, and never becomes part of the SQL text.
 
 use std::time::Duration;
 
@@ -9,6 +9,7 @@ use tokio_postgres::types::{ToSql, Type};
 use crate::connect::client::Parameter;
 use crate::quarantine::EVENT_OR_REPLAY_CANCELLED;
 use crate::quarantine::spellings::{aggregate_hashes, id_spellings};
+use crate::sql::period::Period;
 use crate::sql::position;
 use crate::sql::state::RowState::Scheduled;
 use crate::sql::state::States;
@@ -21,6 +22,12 @@ pub struct Filter {
     pub ids: Vec<String>,
     /// The aggregates.
     pub aggregates: Vec<AggregateKey>,
+    /// The event types.
+    pub types: Vec<String>,
+    /// The start of a [`Period`], as PostgreSQL has printed it.
+    pub since: Option<String>,
+    /// The end of that period.
+    pub until: Option<String>,
     /// Why the rows were parked.
     pub reasons: Vec<Reason>,
     /// Parked for longer than this.
@@ -30,11 +37,6 @@ pub struct Filter {
 }
 
 impl Filter {
-    /// Whether the filter matches all rows.
-    pub fn is_everything(&self) -> bool {
-        *self == Filter::default()
-    }
-
     /// Whether the filter selects only whole aggregates.
     pub fn is_by_aggregate(&self) -> bool {
         *self == Filter { aggregates: self.aggregates.clone(), ..Filter::default() }
@@ -68,6 +70,11 @@ impl Condition {
                 Type::BYTEA_ARRAY,
             );
         }
+        if !filter.types.is_empty() {
+            condition.and("q.event_type = any({})", filter.types.clone(), Type::TEXT_ARRAY);
+        }
+        let period = Period { since: filter.since.as_deref(), until: filter.until.as_deref() };
+        condition.terms.extend(period.stored_terms());
         if !filter.reasons.is_empty() {
             let names: Vec<&str> = filter.reasons.iter().map(|reason| reason.as_str()).collect();
             condition.and("q.reason = any({})", names, Type::TEXT_ARRAY);
@@ -145,18 +152,21 @@ mod tests {
         let filter = Filter {
             ids: vec!["'; drop".to_owned()],
             aggregates: vec![AggregateKey::new("order", "1/2")],
+            types: vec!["'; drop".to_owned()],
+            since: None,
+            until: None,
             reasons: vec![Reason::Unrouted],
             older_than: Some(Duration::from_secs(60)),
             positions: vec![Position { commit_lsn: Lsn(1), index: 2 }],
         };
         let mut condition = Condition::of("a slot", &filter);
         condition.after(Position { commit_lsn: Lsn(1), index: 2 });
-        assert_eq!(condition.parameters().len(), 9);
+        assert_eq!(condition.parameters().len(), 10);
         let text = condition.text();
-        assert!(text.contains("$9") && !text.contains("drop") && !text.contains("{}"), "{text}");
-        assert!(!filter.is_by_aggregate() && !filter.is_everything());
+        assert!(text.contains("$10") && !text.contains("drop") && !text.contains("{}"), "{text}");
+        assert!(!filter.is_by_aggregate());
         let whole = Filter { aggregates: filter.aggregates, ..Filter::default() };
-        assert!(whole.is_by_aggregate() && !whole.is_everything());
-        assert!(Filter::default().is_by_aggregate() && Filter::default().is_everything());
+        assert!(whole.is_by_aggregate());
+        assert!(Filter::default().is_by_aggregate());
     }
 }

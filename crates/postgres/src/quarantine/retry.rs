@@ -31,10 +31,7 @@ fn units_to_release() -> String {
         "with undelivered as (
       select commit_lsn, index, state, reason, exchange, routing_key, changed_at,
              case when scope = 'key' then aggregate_key end as key,
-             -- Earlier releases stored no cause, but their texts for a failed route are known.
-             coalesce(cause in ('route', 'follower'),
-                      reason in ('unrouted', 'unconfirmed', 'follower')
-                      or reason = 'channel_closed' and detail ~ '^(not tried|[^:]*: 40[34] )')
+             (cause in ('route', 'follower')) is true
              -- An operator's decision stands, unless it was a retry.
              and (command_id is null or command_id in (select id from postrider.command where verb = 'retry'))
                as eligible

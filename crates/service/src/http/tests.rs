@@ -5,9 +5,9 @@ mod anonymous;
 use std::path::PathBuf;
 
 use postrider_config::Http;
+use postrider_config::Sources;
 use postrider_lookup::http_client;
 use postrider_lookup::running_relay::{fetch, request};
-use postrider_config::Sources;
 use postrider_relay::{Lsn, Outcome, OutcomeKind, Position};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;

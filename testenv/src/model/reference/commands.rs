@@ -126,7 +126,7 @@ impl Model {
         selector: Selector,
         is_caught_up: bool,
     ) {
-        if !matches!(selector, Selector::All | Selector::Id(_) | Selector::Aggregate(_)) {
+        if !matches!(selector, Selector::All | Selector::Id(_) | Selector::Aggregate(_) | Selector::Type(_)) {
             return;
         }
         let is_selected = |item: &&Item| {

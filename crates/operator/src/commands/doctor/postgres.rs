@@ -75,9 +75,6 @@ pub(super) async fn check(config: &Config, destinations: &mut Destinations) -> V
     findings.extend(message_findings(&admin, &target, config).await);
     findings.extend(access_findings(&admin, &target).await);
     findings.extend(Box::pin(super::consumers::check(&admin, config)).await);
-    for finding in &mut findings {
-        config.recover.adapt_fix(&mut finding.cure);
-    }
     findings
 }
 

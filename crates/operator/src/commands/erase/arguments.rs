@@ -1,24 +1,14 @@
 //! The arguments of `postrider erase`.
 
 use clap::{ArgGroup, Args};
-use postrider_postgres::TableName;
-use postrider_relay::AggregateKey;
 
+use crate::arguments::Output;
 use crate::arguments::time::seconds;
-use crate::arguments::{Output, non_empty};
+use crate::selection::options::{Filters, Grammar, Part};
 
 #[derive(Debug, Args)]
-#[command(group(ArgGroup::new("events").required(true).multiple(true).args(["id", "aggregate"])))]
+#[command(group(ArgGroup::new("events").required(true).args(["id", "aggregate"])))]
 pub(crate) struct Erase {
-    /// Erase the event with this id (repeatable)
-    #[arg(long, value_name = "ID", value_parser = non_empty())]
-    pub(crate) id: Vec<String>,
-    /// Erase the events of this aggregate, such as customer/42 (repeatable)
-    #[arg(long, value_name = "TYPE/ID", conflicts_with = "id")]
-    pub(crate) aggregate: Vec<AggregateKey>,
-    /// Erase only from this one of the outbox tables
-    #[arg(long, value_name = "NAME")]
-    pub(crate) table: Option<TableName>,
     /// Confirm that the events can no longer be delivered, replayed or recovered
     #[arg(long)]
     pub(crate) yes: bool,
@@ -27,4 +17,14 @@ pub(crate) struct Erase {
     pub(crate) wait: u64,
     #[command(flatten)]
     pub(crate) output: Output,
+    #[command(flatten)]
+    pub(crate) filter: Filters<Erased>,
+}
+
+/// Only the ids and the aggregates of erased events are recorded, so nothing else can select them.
+#[derive(Debug)]
+pub(crate) struct Erased;
+
+impl Grammar for Erased {
+    const PARTS: &'static [Part] = &[Part::Id, Part::Aggregate, Part::Table];
 }

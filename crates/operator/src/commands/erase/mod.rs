@@ -102,10 +102,13 @@ impl ResultJson {
 
 /// Runs `postrider erase`.
 pub(crate) async fn erase(config: &Config, args: &Erase) -> anyhow::Result<ExitCode> {
-    selection::check_aggregates(config, &args.aggregate)?;
-    let filter =
-        EventFilter { ids: args.id.clone(), aggregates: args.aggregate.clone(), ..EventFilter::default() };
-    let target = selection::target(config, args.table.as_ref())?;
+    selection::check_aggregates(config, &args.filter.aggregate)?;
+    let filter = EventFilter {
+        ids: args.filter.id.clone(),
+        aggregates: args.filter.aggregate.clone(),
+        ..EventFilter::default()
+    };
+    let target = selection::target(config, args.filter.table.as_ref())?;
     let admin = connect_to_relay(config, Intent::UseTables).await?;
     preflight::require_set_up(&admin).await?;
     let scope = Scope::read(&admin, &target).await?;

@@ -3,7 +3,7 @@
 use clap::Args;
 
 use crate::arguments::Output;
-use crate::selection::options::Selector;
+use crate::selection::options::{Filters, OutboxEvents};
 
 #[derive(Debug, Args)]
 pub(crate) struct Find {
@@ -15,7 +15,6 @@ pub(crate) struct Find {
     pub(crate) payload: bool,
     #[command(flatten)]
     pub(crate) output: Output,
-    // Must be last: clap applies its help heading to all later arguments.
     #[command(flatten)]
-    pub(crate) filter: Selector,
+    pub(crate) filter: Filters<OutboxEvents>,
 }

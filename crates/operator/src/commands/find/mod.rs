@@ -24,7 +24,7 @@ use crate::selection;
 
 /// Runs `postrider find`.
 pub(crate) async fn find(config: &Config, args: &Find) -> anyhow::Result<ExitCode> {
-    args.filter.require("find")?;
+    args.filter.require("events to find")?;
     selection::check_aggregates(config, &args.filter.aggregate)?;
     let target = selection::target(config, args.filter.table.as_ref())?;
     let admin = connect_to_relay(config, Intent::ReadTables).await?;

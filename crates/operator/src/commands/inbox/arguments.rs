@@ -2,25 +2,20 @@
 
 use std::time::Duration;
 
-use clap::{ArgGroup, Args, Subcommand};
+use clap::{Arg, ArgGroup, Args, Subcommand};
 use postrider_config::age::age;
-use postrider_relay::AggregateKey;
 
 use crate::arguments::{Output, non_empty};
+use crate::selection::options::{Filters, Grammar, Part};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Inbox {
     /// List messages that are deferred, failed, are being processed, or need reconciliation
+    #[command(mut_arg("aggregate", of_deferred))]
     List {
         /// Only list this consumer's messages
         #[arg(long, value_name = "NAME", value_parser = non_empty())]
         consumer: Option<String>,
-        /// Only list messages with this id
-        #[arg(long, value_name = "MESSAGE_ID", value_parser = non_empty())]
-        id: Option<String>,
-        /// Only list the deferred messages of this aggregate, such as order/42 (repeatable)
-        #[arg(long, value_name = "TYPE/ID")]
-        aggregate: Vec<AggregateKey>,
         /// Include completed messages
         #[arg(long)]
         all_states: bool,
@@ -29,6 +24,8 @@ pub(crate) enum Inbox {
         limit: u32,
         #[command(flatten)]
         output: Output,
+        #[command(flatten)]
+        filter: Filters<Listed>,
     },
     /// Show all stored details of a message, or of several deferred messages
     Show {
@@ -95,20 +92,32 @@ pub(crate) enum Inbox {
 /// Selects a row of the inbox or deferred messages, together with their source.
 #[derive(Debug, Args)]
 #[command(group(ArgGroup::new("messages").required(true).args(["id", "aggregate", "number", "all"])))]
+#[command(mut_arg("aggregate", of_deferred), mut_arg("all", |all| all.help("Select all deferred messages of the consumer")))]
 pub(crate) struct MessageSelection {
     /// The consumer name
     #[arg(long, value_name = "NAME", value_parser = non_empty())]
     pub(crate) consumer: String,
-    /// Select the message with this id
-    #[arg(long, value_name = "MESSAGE_ID", value_parser = non_empty())]
-    pub(crate) id: Option<String>,
-    /// Select the deferred messages of this aggregate, such as order/42 (repeatable)
-    #[arg(long, value_name = "TYPE/ID")]
-    pub(crate) aggregate: Vec<AggregateKey>,
-    /// Select the deferred message with this number, such as a mismatch or a message without an id
-    #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(i64).range(1..))]
-    pub(crate) number: Option<i64>,
-    /// Select all deferred messages of the consumer
-    #[arg(long)]
-    all: bool,
+    #[command(flatten)]
+    pub(crate) filter: Filters<Chosen>,
+}
+
+/// The messages of `list`.
+#[derive(Debug)]
+pub(crate) struct Listed;
+
+impl Grammar for Listed {
+    const PARTS: &'static [Part] = &[Part::Id, Part::Aggregate];
+}
+
+/// The messages of the other subcommands.
+#[derive(Debug)]
+pub(crate) struct Chosen;
+
+impl Grammar for Chosen {
+    const PARTS: &'static [Part] = &[Part::Id, Part::Aggregate, Part::Number, Part::All];
+}
+
+/// The rows of the inbox do not record their aggregates.
+fn of_deferred(aggregate: Arg) -> Arg {
+    aggregate.help("Select the deferred messages of this aggregate, such as order/42 (repeatable)")
 }

@@ -26,11 +26,22 @@ async fn freeze(admin: &Admin, selection: &mut Selection) -> anyhow::Result<Tota
     Ok(totals)
 }
 
-/// Makes the selected heads due. Their followers need no change, but one that `is_named` cannot be retried by itself.
+/// How a retry has selected its messages.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Naming {
+    Number,
+    Id,
+    /// With `--aggregate` or `--all`.
+    Aggregates,
+}
+
+/// Makes the selected heads due. Their followers need no change, but one cannot be retried by itself.
+///
+/// A copy from another queue has a second effect if it is retried, so only its number releases it.
 pub(super) async fn retry(
     admin: &Admin,
     mut selection: Selection,
-    is_named: bool,
+    naming: Naming,
 ) -> anyhow::Result<ExitCode> {
     freeze(admin, &mut selection).await?;
     let (mut due, mut followers, mut stopped) = (0, 0, 0);
@@ -40,19 +51,28 @@ pub(super) async fn retry(
         let Some(last) = page.last() else { break };
         selection.skip_through(last.number);
         for message in page {
+            let name = describe(&message.name());
+            if message.reason.as_deref() == Some("other_queue") && naming != Naming::Number {
+                stopped += 1;
+                notice(&format!(
+                    "{name} stays stopped: the consumer has also received it from another queue. Discard this copy, or give \
+                     --number {} if it needs an effect of its own",
+                    message.number
+                ));
+                continue;
+            }
             let result = if message.is_follower {
                 Retried::Blocked
             } else {
                 deferred::retry(admin, message.number).await?
             };
-            let name = describe(&message.name());
             match result {
                 Retried::Due => {
                     due += 1;
                     queues.insert(message.queue);
                     print(&format!("{name} is due now\n"))?;
                 }
-                Retried::Blocked if is_named => {
+                Retried::Blocked if naming != Naming::Aggregates => {
                     return Ok(failure(&format!(
                         "{name} waits behind an earlier message: retry or discard that one, or give --aggregate"
                     )));

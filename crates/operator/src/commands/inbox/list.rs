@@ -1,10 +1,10 @@
 //! `postrider inbox list`: the rows of the inbox and the deferred messages in one list.
 
+use std::collections::BTreeSet;
 use std::process::ExitCode;
 
 use anyhow::Context;
 use postrider_postgres::{Admin, Error};
-use postrider_relay::AggregateKey;
 use postrider_terminal::table::{escape, escape_or_dash, or_dash, print_table};
 use postrider_terminal::{notice, print_json};
 use serde::Serialize;
@@ -12,6 +12,7 @@ use serde::Serialize;
 use crate::inboxes::deferred::{Message, Selection, oldest_first};
 use crate::inboxes::rows::inbox_rows;
 use crate::inboxes::rows::{InboxFilter, InboxRow};
+use crate::selection::options::Selector;
 
 const HEADER: [&str; 9] =
     ["consumer", "source", "id", "status", "attempts", "received", "error", "aggregate", "number"];
@@ -53,23 +54,34 @@ impl Entry {
 /// Lists the stopped messages first, so that the followers of a busy aggregate cannot push them beyond the limit.
 pub(super) async fn list(
     admin: &Admin,
-    filter: &InboxFilter,
-    aggregates: &[AggregateKey],
+    consumer: Option<&str>,
+    selector: &Selector,
+    completed: bool,
     limit: u32,
     json: bool,
 ) -> anyhow::Result<ExitCode> {
     // One more entry shows whether the list is complete.
     let wanted = limit.saturating_add(1).min(i32::MAX.cast_unsigned());
-    // The rows of the inbox do not record their aggregates.
-    let rows = if aggregates.is_empty() { inbox_rows(admin, filter, wanted).await? } else { Vec::new() };
-    let mut entries: Vec<_> = rows.into_iter().map(Entry::Row).collect();
-    let selection = Selection {
-        consumer: filter.consumer.clone(),
-        message_id: filter.message_id.clone(),
-        aggregates: aggregates.to_vec(),
-        ..Selection::default()
-    };
-    let added = add_deferred(admin, &selection, wanted, &mut entries).await;
+    let mut ids: BTreeSet<_> = selector.id.iter().cloned().map(Some).collect();
+    if ids.is_empty() {
+        ids.insert(None);
+    }
+    let (mut entries, mut added) = (Vec::new(), Ok(()));
+    for message_id in ids {
+        let filter = InboxFilter { consumer: consumer.map(str::to_owned), message_id, completed };
+        // The rows of the inbox do not record their aggregates.
+        if selector.aggregate.is_empty() {
+            entries.extend(inbox_rows(admin, &filter, wanted).await?.into_iter().map(Entry::Row));
+        }
+        let InboxFilter { consumer, message_id, .. } = filter;
+        let selection = Selection {
+            consumer,
+            message_id,
+            aggregates: selector.aggregate.clone(),
+            ..Selection::default()
+        };
+        added = added.and(add_deferred(admin, &selection, wanted, &mut entries).await);
+    }
 
     entries.sort_by_cached_key(|entry| (entry.row().status != "stopped", entry.row().received_at.clone()));
     let is_cut = entries.len() > limit as usize;

@@ -1,5 +1,6 @@
 //! `postrider inbox discard --remember`: accepts the loss of a message, whether or not the inbox has seen it.
 
+use std::collections::BTreeSet;
 use std::process::ExitCode;
 
 use anyhow::bail;
@@ -18,16 +19,34 @@ use crate::inboxes::rows::{Remembered, inbox_remember};
 /// The inbox refuses a longer consumer, source or message id.
 const NAME_BYTES_MAX: usize = 255;
 
+/// The values of `--id`, beginning with the latest deferred message. A consumer would handle the follower of a discarded head.
+pub(super) async fn last_first<'a>(
+    admin: &Admin,
+    messages: &'a MessageSelection,
+) -> anyhow::Result<Vec<&'a str>> {
+    let mut numbered = BTreeSet::new();
+    for id in &messages.filter.id {
+        let selection = Selection {
+            consumer: Some(messages.consumer.clone()),
+            message_id: Some(id.clone()),
+            ..Selection::default()
+        };
+        numbered.insert((
+            oldest_first(admin, &selection, None, 1).await?.pop().map(|message| message.number),
+            &**id,
+        ));
+    }
+    Ok(numbered.into_iter().rev().map(|(_, id)| id).collect())
+}
+
 pub(super) async fn discard(
     admin: &Admin,
-    messages: &MessageSelection,
+    consumer: &str,
+    id: &str,
     source: Option<&str>,
     yes: bool,
 ) -> anyhow::Result<ExitCode> {
-    let (consumer, id) = (&messages.consumer, messages.id.as_deref().expect("--remember requires --id"));
-    for (option, name) in
-        [("--consumer", &**consumer), ("--id", id), ("--source", source.unwrap_or_default())]
-    {
+    for (option, name) in [("--consumer", consumer), ("--id", id), ("--source", source.unwrap_or_default())] {
         if name.len() > NAME_BYTES_MAX {
             bail!(ConfigError(format!("read {option}: the inbox allows at most {NAME_BYTES_MAX} bytes")));
         }
@@ -44,7 +63,7 @@ pub(super) async fn discard(
         notice(&format!("the record probably matches no message: {doubt}"));
     }
     let selection = Selection {
-        consumer: Some(consumer.clone()),
+        consumer: Some(consumer.to_owned()),
         source: Some(source.to_owned()),
         message_id: Some(id.to_owned()),
         ..Selection::default()

@@ -1,27 +1,16 @@
-//! `postrider inbox show`, `retry`, `discard` and `prune` for the rows of the inbox table.
+//! `postrider inbox retry`, `discard` and `prune` for the rows of the inbox table.
 
 use std::process::ExitCode;
 
 use anyhow::bail;
 
 use postrider_postgres::{Admin, Prunable, prune};
+use postrider_terminal::print;
 use postrider_terminal::progress::Progress;
-use postrider_terminal::table::{count, escape, escape_or_dash, or_dash, properties};
-use postrider_terminal::{notice, print, print_json};
+use postrider_terminal::table::{count, escape, escape_or_dash, or_dash};
 
 use crate::exit::unconfirmed;
 use crate::inboxes::rows::{InboxRecord, InboxRow, inbox_discard, inbox_retry};
-
-pub(super) fn show(record: &InboxRecord, payload: bool, json: bool) -> anyhow::Result<ExitCode> {
-    if payload {
-        notice("the message is not deferred, so its payload is not stored");
-    }
-    if json {
-        return print_json(record).map(|()| ExitCode::SUCCESS);
-    }
-    print(&format_record(record))?;
-    Ok(ExitCode::SUCCESS)
-}
 
 /// Resets the attempts of a failed or unreconciled message.
 pub(super) async fn retry(admin: &Admin, row: &InboxRow) -> anyhow::Result<ExitCode> {
@@ -97,24 +86,4 @@ pub(crate) async fn prune(
     drop(progress);
     print(&format!("deleted {}\n", count(total, kind)))?;
     Ok(ExitCode::SUCCESS)
-}
-
-/// Formats a record with one field per line.
-fn format_record(InboxRecord { row, content_sha256, lease_until, fence }: &InboxRecord) -> String {
-    let lines = [
-        ("consumer", escape(&row.consumer)),
-        ("source", escape(&row.source)),
-        ("id", escape(&row.message_id)),
-        ("status", row.status.clone()),
-        ("attempts", row.attempts.to_string()),
-        ("received", row.received_at.clone()),
-        ("completed", escape_or_dash(row.completed_at.as_deref())),
-        ("content sha256", escape_or_dash(content_sha256.as_deref())),
-        ("lease owner", escape_or_dash(row.lease_owner.as_deref())),
-        ("lease until", escape_or_dash(lease_until.as_deref())),
-        ("fence", fence.to_string()),
-        ("outcome", escape_or_dash(row.outcome.as_deref())),
-        ("last error", escape_or_dash(row.last_error.as_deref())),
-    ];
-    properties(&lines)
 }

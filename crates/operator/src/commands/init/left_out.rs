@@ -67,7 +67,7 @@ pub(super) async fn publish(
     if needs_lock {
         source::lock_recovery(admin, target.slot()).await?;
     }
-    setup::repair(admin, target, &recovery, init.creation.options(), &mut |_| {}).await?;
+    setup::repair(admin, target, &recovery, init.creation.options(config), &mut |_| {}).await?;
     if needs_lock {
         source::unlock_recovery(admin, target.slot()).await?;
     }

@@ -69,7 +69,7 @@ async fn run_steps(config: &Config, init: &Init) -> anyhow::Result<ExitCode> {
     Box::pin(tables::refuse_ambiguous(&admin, &target)).await?;
     let plan = Box::pin(plan(config, init, &admin, &target)).await?;
     if init.dry_run {
-        dry_run(&admin, &target, init, &plan).await?;
+        dry_run(config, &admin, &target, init, &plan).await?;
         return Ok(ExitCode::SUCCESS);
     }
     if plan.backfill.is_some() {
@@ -166,7 +166,8 @@ async fn install(
         _ if plan.change == Change::SwitchSource => switch(config, init, admin, target, source).await?,
         Source::Polling => setup::init_polling(admin, target, backfill, on_progress).await?,
         Source::Wal => {
-            setup::init_with_backfill(admin, target, init.creation.options(), backfill, on_progress).await?;
+            setup::init_with_backfill(admin, target, init.creation.options(config), backfill, on_progress)
+                .await?;
         }
     }
     summary.print_schema();
@@ -362,7 +363,13 @@ async fn handle_existing_rows(
     Ok(ExitCode::SUCCESS)
 }
 
-async fn dry_run(admin: &Admin, target: &RelayTarget, init: &Init, plan: &Plan) -> anyhow::Result<()> {
+async fn dry_run(
+    config: &Config,
+    admin: &Admin,
+    target: &RelayTarget,
+    init: &Init,
+    plan: &Plan,
+) -> anyhow::Result<()> {
     if plan.change == Change::SwitchSource {
         return print(
             "-- the source would be switched, which pauses writers for a few seconds; it has no SQL script\n",
@@ -370,7 +377,7 @@ async fn dry_run(admin: &Admin, target: &RelayTarget, init: &Init, plan: &Plan) 
     }
     let source = plan.source;
     print_plan(&match source {
-        Source::Wal => setup::init_plan(admin, target, init.creation.options()).await?,
+        Source::Wal => setup::init_plan(admin, target, init.creation.options(config)).await?,
         Source::Polling => setup::polling_plan(admin, target).await?,
     })?;
     print_plan(&setup::guard::plan(admin, target).await?)?;

@@ -1,18 +1,20 @@
 //! The arguments of `postrider parked`.
 
 use clap::{Args, Subcommand};
-use postrider_config::ConfigError;
 
 use crate::arguments::{Output, non_empty};
+use crate::selection::options::{Filters, Grammar, Part};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Parked {
     /// List messages in a parking queue without removing them
     List {
         #[command(flatten)]
-        selection: Selection,
+        source: Source,
         #[command(flatten)]
         output: Output,
+        #[command(flatten)]
+        filter: Filters<Listed>,
     },
     /// Show the properties and headers of parked messages
     Show {
@@ -20,9 +22,11 @@ pub(crate) enum Parked {
         #[arg(long)]
         payload: bool,
         #[command(flatten)]
-        selection: Selection,
+        source: Source,
         #[command(flatten)]
         output: Output,
+        #[command(flatten)]
+        filter: Filters<Listed>,
     },
     /// Send parked messages back to their original queue, with their original ids
     Retry {
@@ -43,7 +47,7 @@ pub(crate) enum Parked {
         /// Confirm the deletion
         #[arg(long)]
         yes: bool,
-        /// Also delete messages without an `inbox_parked_reason` header
+        /// Also delete messages that show no sign of having been parked, such as those of a work queue
         #[arg(long)]
         unmarked: bool,
         #[command(flatten)]
@@ -51,15 +55,12 @@ pub(crate) enum Parked {
     },
 }
 
-/// Selects messages from a parking queue.
+/// The part of a parking queue that is read.
 #[derive(Debug, Args)]
-pub(crate) struct Selection {
+pub(crate) struct Source {
     /// The parking queue
     #[arg(long, value_name = "NAME", value_parser = non_empty())]
     pub(crate) queue: String,
-    /// Select the message with this id (repeatable)
-    #[arg(long, value_name = "MESSAGE_ID", value_parser = non_empty())]
-    pub(crate) id: Vec<String>,
     /// The maximum number of messages to read from the head of the queue. The default is 100, or the whole queue with --all
     #[arg(long, value_name = "MESSAGES", value_parser = clap::value_parser!(u16).range(1..=1000))]
     pub(crate) limit: Option<u16>,
@@ -69,20 +70,25 @@ pub(crate) struct Selection {
 #[derive(Debug, Args)]
 pub(crate) struct ActionArgs {
     #[command(flatten)]
-    selection: Selection,
-    /// Select all messages
-    #[arg(long, conflicts_with = "id")]
-    pub(crate) all: bool,
+    pub(crate) source: Source,
     #[command(flatten)]
     pub(crate) output: Output,
+    #[command(flatten)]
+    pub(crate) filter: Filters<Chosen>,
 }
 
-impl ActionArgs {
-    /// Returns the selection. Fails unless `--id` or `--all` was given.
-    pub(crate) fn selection(&self, action: &str) -> Result<&Selection, ConfigError> {
-        if self.selection.id.is_empty() && !self.all {
-            return Err(ConfigError(format!("select messages to {action}: give one or more --id, or --all")));
-        }
-        Ok(&self.selection)
-    }
+/// The messages of `list` and `show`.
+#[derive(Debug)]
+pub(crate) struct Listed;
+
+impl Grammar for Listed {
+    const PARTS: &'static [Part] = &[Part::Id];
+}
+
+/// The messages of `retry` and `discard`.
+#[derive(Debug)]
+pub(crate) struct Chosen;
+
+impl Grammar for Chosen {
+    const PARTS: &'static [Part] = &[Part::Id, Part::All];
 }

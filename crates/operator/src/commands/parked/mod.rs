@@ -18,24 +18,34 @@ use postrider_rabbitmq::{ParkedMessage, ParkingQueue};
 use postrider_terminal::table::{self, print_table};
 use postrider_terminal::{notice, print_json};
 
-use self::arguments::{Parked, Selection};
+use self::arguments::{Parked, Source};
 use self::format::{Details, Summary};
 use self::interrupt::InterruptGuard;
 use self::send_back::{Destination, InboxCheck, Outcome, Report};
 use crate::exit::EXIT_USAGE;
 use crate::listing::Listing;
+use crate::selection::options::Selector;
 
 /// How many messages are read at a time unless `--limit` is given.
 const BATCH: u16 = 100;
 
+/// The queue and the messages that a subcommand applies to.
+#[derive(Clone, Copy)]
+struct Selection<'a> {
+    source: &'a Source,
+    filter: &'a Selector,
+}
+
 /// Runs a subcommand of `postrider parked`.
 pub(crate) async fn parked(config: &Config, command: &Parked) -> anyhow::Result<ExitCode> {
     match command {
-        Parked::List { selection, output } => {
+        Parked::List { source, output, filter } => {
+            let selection = Selection { source, filter };
             let summarize = |message: &ParkedMessage| Ok(Summary::of(message));
             list(&inspect(config, selection, summarize).await?.0, output.json)
         }
-        Parked::Show { payload, selection, output } => {
+        Parked::Show { payload, source, output, filter } => {
+            let selection = Selection { source, filter };
             let mut listing = Listing::new(output.json);
             let show = |message: &ParkedMessage| listing.push(&Details::of(message, *payload), Details::text);
             let (_, counts) = inspect(config, selection, show).await?;
@@ -43,23 +53,29 @@ pub(crate) async fn parked(config: &Config, command: &Parked) -> anyhow::Result<
             counts.require_match(selection).map(|()| ExitCode::SUCCESS)
         }
         Parked::Retry { consumer, to_queue, by_exchange, args } => {
-            let (selection, json) = (args.selection("retry")?, args.output.json);
+            args.filter.require("messages to retry")?;
+            let (selection, json) =
+                (Selection { source: &args.source, filter: &args.filter }, args.output.json);
             let inbox = InboxCheck::open(config, consumer.as_deref()).await?;
             let destination = Destination { to_queue: to_queue.as_deref(), by_exchange: *by_exchange };
-            let (code, counts) = with_queue(config, selection, args.all, async |reader| {
+            let (code, counts) = with_queue(config, selection, args.filter.all, async |reader| {
                 retry(reader, &inbox, &destination, json).await
             })
             .await?;
             counts.require_match(selection)?;
-            counts.require_all(args.all, code)
+            counts.require_all(args.filter.all, code)
         }
         Parked::Discard { yes, unmarked, args } => {
-            let (selection, json) = (args.selection("discard")?, args.output.json);
+            args.filter.require("messages to discard")?;
+            let (selection, json) =
+                (Selection { source: &args.source, filter: &args.filter }, args.output.json);
             if !*yes {
-                let weigh = |message: &ParkedMessage| Ok((message.is_marked(), message.body().len() as u64));
+                let weigh = |message: &ParkedMessage| {
+                    Ok((message.is_parked_in(&args.source.queue), message.body().len() as u64))
+                };
                 let (messages, counts) = inspect(config, selection, weigh).await?;
-                let code = preview_discard(&messages, &selection.queue, *unmarked, json)?;
-                if args.all && selection.limit.is_none() && counts.unread() > 0 {
+                let code = preview_discard(&messages, &selection.source.queue, *unmarked, json)?;
+                if args.filter.all && selection.source.limit.is_none() && counts.unread() > 0 {
                     notice(&format!(
                         "--yes also applies to the other {}",
                         table::count(counts.unread().into(), "message")
@@ -67,12 +83,12 @@ pub(crate) async fn parked(config: &Config, command: &Parked) -> anyhow::Result<
                 }
                 return counts.require_match(selection).map(|()| code);
             }
-            let (code, counts) = with_queue(config, selection, args.all, async |reader| {
+            let (code, counts) = with_queue(config, selection, args.filter.all, async |reader| {
                 discard(reader, *unmarked, json).await
             })
             .await?;
             counts.require_match(selection)?;
-            counts.require_all(args.all, code)
+            counts.require_all(args.filter.all, code)
         }
     }
 }
@@ -80,7 +96,7 @@ pub(crate) async fn parked(config: &Config, command: &Parked) -> anyhow::Result<
 /// Opens the queue, runs `action`, and puts the remaining messages back whatever its result is.
 async fn with_queue<T>(
     config: &Config,
-    selection: &Selection,
+    selection: Selection<'_>,
     all: bool,
     action: impl AsyncFnOnce(&mut QueueReader<'_>) -> anyhow::Result<T>,
 ) -> anyhow::Result<(T, Counts)> {
@@ -89,10 +105,10 @@ async fn with_queue<T>(
         ..build::publisher(config)?
     };
     let guard = InterruptGuard::start().context("listen for signals")?;
-    let limit = selection.limit.unwrap_or(BATCH);
-    let queue = Box::pin(ParkingQueue::open(&settings, &selection.queue, limit)).await?;
+    let limit = selection.source.limit.unwrap_or(BATCH);
+    let queue = Box::pin(ParkingQueue::open(&settings, &selection.source.queue, limit)).await?;
     let counts = Counts { waiting: queue.waiting(), limit, ..Counts::default() };
-    let is_unlimited = all && selection.limit.is_none();
+    let is_unlimited = all && selection.source.limit.is_none();
     let mut reader = QueueReader { queue, selection, guard, counts, is_unlimited };
     let result = Box::pin(action(&mut reader)).await;
     let (read, waiting, quorum) = (reader.counts.read, reader.queue.waiting(), reader.queue.is_quorum());
@@ -103,7 +119,7 @@ async fn with_queue<T>(
     if waiting > read {
         notice(&format!("read the first {read} of {waiting} messages; raise --limit to read more"));
     }
-    if quorum && let Some(text) = delayed::notice(config, &settings, &selection.queue).await {
+    if quorum && let Some(text) = delayed::notice(config, &settings, &selection.source.queue).await {
         notice(&text);
     }
     Ok((value, reader.counts))
@@ -112,7 +128,7 @@ async fn with_queue<T>(
 /// Returns what `keep` makes of each selected message. They are already back in the queue.
 async fn inspect<T>(
     config: &Config,
-    selection: &Selection,
+    selection: Selection<'_>,
     mut keep: impl FnMut(&ParkedMessage) -> anyhow::Result<T>,
 ) -> anyhow::Result<(Vec<T>, Counts)> {
     with_queue(config, selection, false, async |reader| {
@@ -128,7 +144,7 @@ async fn inspect<T>(
 /// Reads the selected messages from a parking queue.
 struct QueueReader<'a> {
     queue: ParkingQueue,
-    selection: &'a Selection,
+    selection: Selection<'a>,
     guard: InterruptGuard,
     counts: Counts,
     /// Whether to read all messages that the queue had at the start. One that is parked again later is not among them.
@@ -143,7 +159,7 @@ impl QueueReader<'_> {
         }
         while let Some(message) = self.read().await? {
             self.counts.read += 1;
-            let ids = &self.selection.id;
+            let ids = &self.selection.filter.id;
             if ids.is_empty() || ids.iter().any(|id| message.message_id() == Some(id)) {
                 self.counts
                     .found_ids
@@ -182,12 +198,16 @@ impl Counts {
     }
 
     /// Fails if the queue is empty, or if one of the ids was not found.
-    fn require_match(&self, selection: &Selection) -> anyhow::Result<()> {
-        let missing = selection.id.iter().filter(|id| !self.found_ids.contains(*id));
+    fn require_match(&self, selection: Selection<'_>) -> anyhow::Result<()> {
+        let missing = selection.filter.id.iter().filter(|id| !self.found_ids.contains(*id));
         let missing: Vec<_> = missing.map(|id| format!("{id:?}")).collect();
         if self.read == 0 || !missing.is_empty() {
             let ids = if missing.is_empty() { String::new() } else { format!(": {}", missing.join(", ")) };
-            bail!("find such a message among the first {} of queue {:?}{ids}", self.read, selection.queue);
+            bail!(
+                "find such a message among the first {} of queue {:?}{ids}",
+                self.read,
+                selection.source.queue
+            );
         }
         Ok(())
     }
@@ -234,19 +254,19 @@ async fn retry(
     Ok(code)
 }
 
-/// Deletes the selected messages. Those without the parking header are kept unless `unmarked` is set, because
+/// Deletes the selected messages. Those that may not be parked are kept unless `unmarked` is set, because
 /// a mistyped queue name could otherwise empty a consumer's work queue.
 async fn discard(reader: &mut QueueReader<'_>, unmarked: bool, json: bool) -> anyhow::Result<ExitCode> {
     let mut report = Report::new(json);
     while let Some(message) = reader.next().await? {
-        if message.is_marked() || unmarked {
+        if message.is_parked_in(&reader.selection.source.queue) || unmarked {
             reader.queue.discard(&message).await?;
             report.record(&message, Outcome::Discarded)?;
         } else {
             let why = format!(
-                "it has no header inbox_parked_reason: check that {:?} is a parking queue, and add \
+                "nothing shows that it was parked: check that {:?} is a parking queue, and add \
                  --unmarked to discard it anyway",
-                reader.selection.queue
+                reader.selection.source.queue
             );
             report.record(&message, Outcome::Left { why })?;
         }
@@ -254,7 +274,7 @@ async fn discard(reader: &mut QueueReader<'_>, unmarked: bool, json: bool) -> an
     report.end()
 }
 
-/// Reports what `discard --yes` would delete. Each of `messages` has whether it is marked, and its size.
+/// Reports what `discard --yes` would delete. Each of `messages` has whether it is known to be parked, and its size.
 fn preview_discard(
     messages: &[(bool, u64)],
     queue: &str,
@@ -274,11 +294,10 @@ fn preview_discard(
         ));
     }
     if !others.is_empty() {
-        let have = if others.len() == 1 { "has" } else { "have" };
         let (effect, flags) =
             if unmarked { ("loses", "--yes") } else { ("does not touch", "--unmarked and --yes") };
         notice(&format!(
-            "discarding {effect} {} ({}) that {have} no header inbox_parked_reason: check \
+            "discarding {effect} {} ({}) without a sign of having been parked: check \
              that {queue:?} is a parking queue; to discard them, add {flags}",
             table::count(others.len() as u64, "message"),
             total_size(&others)

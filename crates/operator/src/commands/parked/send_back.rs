@@ -184,7 +184,7 @@ pub(super) enum Outcome {
     Sent { to: String },
     /// The message could not be sent and stays parked.
     Parked { why: String },
-    /// The message has no parking header and was left in the queue.
+    /// Nothing shows that the message was parked, so it was left in the queue.
     Left { why: String },
     /// The message was deleted.
     Discarded,

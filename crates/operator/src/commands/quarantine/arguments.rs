@@ -1,10 +1,10 @@
 //! The arguments of `postrider quarantine`.
 
 use clap::{Args, Subcommand};
-use postrider_postgres as postgres;
 
 use crate::arguments::Output;
-use crate::decisions::arguments::{Filter, RequestArgs};
+use crate::decisions::arguments::{RequestArgs, StoredEvents};
+use crate::selection::options::Filters;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Quarantine {
@@ -49,14 +49,6 @@ pub(crate) struct ListArgs {
     pub(crate) limit: u64,
     #[command(flatten)]
     pub(crate) output: Output,
-    // Must be last: clap applies its help heading to all later arguments.
     #[command(flatten)]
-    filter: Filter,
-}
-
-impl ListArgs {
-    /// Returns the filter, which matches every event if none was given.
-    pub(crate) fn filter(&self) -> postgres::Filter {
-        self.filter.to_query()
-    }
+    pub(crate) filter: Filters<StoredEvents>,
 }

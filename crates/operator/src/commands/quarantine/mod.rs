@@ -10,6 +10,7 @@ use std::process::ExitCode;
 
 use postrider_config::{Config, build};
 use postrider_lookup::events::stored::retried_positions;
+use postrider_postgres::Filter;
 use postrider_postgres::preflight::Intent;
 use postrider_postgres::quarantine::view;
 use postrider_postgres::{Admin, ParkedEvent};
@@ -28,9 +29,9 @@ use crate::exit::failure;
 pub(crate) async fn quarantine(config: &Config, command: &Quarantine) -> anyhow::Result<ExitCode> {
     let slot = &config.postgres.slot;
     let submit = async |action: OperatorAction, args: &RequestArgs, remap: bool| {
-        let filter = args.filter(action.as_str())?;
+        args.filter.require(&format!("events to {}", action.as_str()))?;
         let intent = if remap { Intent::UseTables } else { Intent::ChangeRelay };
-        let admin = connect_for(config, &filter, intent).await?;
+        let (admin, filter) = connect_for(config, &args.filter, intent).await?;
         let target = build::target(config)?;
         let unmatched = Unmatched::find(&admin, slot, &filter, named::states(action)).await?;
         let mut unchanged = 0;
@@ -48,17 +49,19 @@ pub(crate) async fn quarantine(config: &Config, command: &Quarantine) -> anyhow:
     };
     match command {
         Quarantine::List(args) => {
-            list(&connect_for(config, &args.filter(), Intent::Read).await?, slot, args).await
+            let (admin, filter) = connect_for(config, &args.filter, Intent::Read).await?;
+            list(&admin, slot, &filter, args).await
         }
         Quarantine::Show { args, payload } => {
-            show::show(&connect_for(config, &args.filter(), Intent::Read).await?, slot, args, *payload).await
+            let (admin, filter) = connect_for(config, &args.filter, Intent::Read).await?;
+            show::show(&admin, slot, &filter, args, *payload).await
         }
         Quarantine::Retry { remap, args } => submit(OperatorAction::Retry, args, *remap).await,
         Quarantine::Park(args) => submit(OperatorAction::Park, args, false).await,
         Quarantine::Discard { args, yes: true } => submit(OperatorAction::Discard, args, false).await,
         Quarantine::Discard { args, yes: false } => {
-            let filter = args.filter("discard")?;
-            let admin = connect_for(config, &filter, Intent::ChangeRelay).await?;
+            args.filter.require("events to discard")?;
+            let (admin, filter) = connect_for(config, &args.filter, Intent::ChangeRelay).await?;
             let unmatched =
                 Unmatched::find(&admin, slot, &filter, named::states(OperatorAction::Discard)).await?;
             Ok(unmatched
@@ -77,6 +80,7 @@ const POSITION_BATCH: u64 = 50_000;
 struct Pages<'a> {
     admin: &'a Admin,
     slot: &'a str,
+    filter: &'a Filter,
     args: &'a ListArgs,
     buffered: VecDeque<Position>,
     after: Option<Position>,
@@ -87,8 +91,17 @@ struct Pages<'a> {
 }
 
 impl<'a> Pages<'a> {
-    fn new(admin: &'a Admin, slot: &'a str, args: &'a ListArgs) -> Self {
-        Self { admin, slot, args, buffered: VecDeque::new(), after: None, fetched: 0, complete: false }
+    fn new(admin: &'a Admin, slot: &'a str, filter: &'a Filter, args: &'a ListArgs) -> Self {
+        Self {
+            admin,
+            slot,
+            filter,
+            args,
+            buffered: VecDeque::new(),
+            after: None,
+            fetched: 0,
+            complete: false,
+        }
     }
 
     /// Returns the next non-empty page, or `None` after the last one.
@@ -101,11 +114,10 @@ impl<'a> Pages<'a> {
     }
 
     async fn fetch(&mut self) -> anyhow::Result<()> {
-        let Self { admin, slot, args, after, .. } = *self;
+        let Self { admin, slot, filter, args, after, .. } = *self;
         // Fetch one extra row to detect whether the limit truncates the result.
         let rows = u32::try_from(POSITION_BATCH.min((args.limit - self.fetched).saturating_add(1)))?;
-        let mut found =
-            view::parked_positions(admin, slot, &args.filter(), args.all_states, after, rows).await?;
+        let mut found = view::parked_positions(admin, slot, filter, args.all_states, after, rows).await?;
         self.fetched += u64::try_from(found.len())?;
         if self.fetched > args.limit {
             found.pop();
@@ -134,8 +146,8 @@ impl<'a> Pages<'a> {
 const HEADER: [&str; 10] =
     ["position", "state", "reason", "aggregate", "id", "type", "attempts", "bytes", "parked", "detail"];
 
-async fn list(admin: &Admin, slot: &str, args: &ListArgs) -> anyhow::Result<ExitCode> {
-    let mut pages = Pages::new(admin, slot, args);
+async fn list(admin: &Admin, slot: &str, filter: &Filter, args: &ListArgs) -> anyhow::Result<ExitCode> {
+    let mut pages = Pages::new(admin, slot, filter, args);
     let mut table = Table::new(&HEADER);
     let mut array = args.output.json.then(JsonArray::default);
     let mut found = 0;

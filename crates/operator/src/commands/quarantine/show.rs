@@ -2,6 +2,7 @@
 
 use std::process::ExitCode;
 
+use postrider_postgres::Filter;
 use postrider_postgres::quarantine::view;
 use postrider_postgres::{Admin, MessageRest, ParkedEvent, ParkedMessage};
 use postrider_terminal::payload::Payload;
@@ -29,10 +30,11 @@ struct EventJson<'a> {
 pub(super) async fn show(
     admin: &Admin,
     slot: &str,
+    filter: &Filter,
     args: &ListArgs,
     payload: bool,
 ) -> anyhow::Result<ExitCode> {
-    let mut pages = Pages::new(admin, slot, args);
+    let mut pages = Pages::new(admin, slot, filter, args);
     let mut array = args.output.json.then(JsonArray::default);
     let mut found = 0;
     while let Some(positions) = pages.next().await? {

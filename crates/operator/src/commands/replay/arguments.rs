@@ -3,12 +3,12 @@
 use clap::Args;
 
 use crate::arguments::{Output, WaitArgs, amqp_name};
-use crate::selection::options::Selector;
+use crate::selection::options::{Filters, OutboxEvents};
 
 #[derive(Debug, Args)]
 pub(crate) struct Replay {
     /// Cancel all unfinished replays, so that their unsent events are dropped
-    #[arg(long, conflicts_with_all = ["queue", "exchange", "include_filtered", "dry_run", "id", "aggregate", "types", "since", "until", "all"])]
+    #[arg(long, conflicts_with_all = ["queue", "exchange", "include_filtered", "dry_run", "id", "aggregate", "type", "since", "until", "all"])]
     pub(crate) cancel: bool,
     /// Publish to this queue only, and only the events that it is bound for
     #[arg(long, value_name = "NAME", value_parser = amqp_name, conflicts_with = "exchange")]
@@ -29,7 +29,6 @@ pub(crate) struct Replay {
     pub(crate) waiting: WaitArgs,
     #[command(flatten)]
     pub(crate) output: Output,
-    // Must be last: clap applies its help heading to all later arguments.
     #[command(flatten)]
-    pub(crate) filter: Selector,
+    pub(crate) filter: Filters<OutboxEvents>,
 }

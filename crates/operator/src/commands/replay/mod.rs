@@ -73,7 +73,7 @@ pub(crate) async fn replay(config: &Config, replay: &Replay) -> anyhow::Result<E
     if replay.cancel {
         return cancel_replays(config, replay.output.json).await;
     }
-    replay.filter.require("replay")?;
+    replay.filter.require("events to replay")?;
     selection::check_aggregates(config, &replay.filter.aggregate)?;
     let target = selection::target(config, replay.filter.table.as_ref())?;
     let admin = connect_to_relay(config, Intent::UseTables).await?;

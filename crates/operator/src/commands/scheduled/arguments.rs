@@ -3,7 +3,8 @@
 use clap::Subcommand;
 
 use crate::arguments::Output;
-use crate::decisions::arguments::{Filter, RequestArgs};
+use crate::decisions::arguments::{RequestArgs, StoredEvents};
+use crate::selection::options::Filters;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Scheduled {
@@ -15,7 +16,7 @@ pub(crate) enum Scheduled {
         #[command(flatten)]
         output: Output,
         #[command(flatten)]
-        filter: Filter,
+        filter: Filters<StoredEvents>,
     },
     /// Publish pending events now, before they are due
     Send(RequestArgs),
@@ -24,7 +25,7 @@ pub(crate) enum Scheduled {
         #[command(flatten)]
         output: Output,
         #[command(flatten)]
-        filter: Filter,
+        filter: Filters<StoredEvents>,
     },
     /// Cancel pending events so that they are never published
     Cancel {
@@ -34,6 +35,6 @@ pub(crate) enum Scheduled {
         #[command(flatten)]
         output: Output,
         #[command(flatten)]
-        filter: Filter,
+        filter: Filters<StoredEvents>,
     },
 }

@@ -32,13 +32,16 @@ const WITHDRAW_TIMEOUT: Duration = Duration::from_secs(10);
 /// Runs a subcommand of `postrider scheduled`.
 pub(crate) async fn scheduled(config: &Config, command: &Scheduled) -> anyhow::Result<ExitCode> {
     let slot = &config.postgres.slot;
-    let (filter, intent) = match command {
-        Scheduled::List { filter, .. } => (filter.to_query(), Intent::Read),
-        Scheduled::Send(args) => (args.filter("send")?, Intent::ChangeRelay),
-        Scheduled::Cancel { filter, .. } => (filter.required("cancel")?, Intent::ChangeRelay),
-        Scheduled::Remap { filter, .. } => (filter.required("rebuild")?, Intent::UseTables),
+    let (selector, action, intent) = match command {
+        Scheduled::List { filter, .. } => (filter, None, Intent::Read),
+        Scheduled::Send(args) => (&args.filter, Some("send"), Intent::ChangeRelay),
+        Scheduled::Cancel { filter, .. } => (filter, Some("cancel"), Intent::ChangeRelay),
+        Scheduled::Remap { filter, .. } => (filter, Some("rebuild"), Intent::UseTables),
     };
-    let admin = connect_for(config, &filter, intent).await?;
+    if let Some(action) = action {
+        selector.require(&format!("events to {action}"))?;
+    }
+    let (admin, filter) = connect_for(config, selector, intent).await?;
     if !has_active_relay(&admin, &build::target(config)?).await? {
         notice(
             "no relay is active, so this omits the events that were written since it stopped; postrider find shows them",

@@ -42,7 +42,7 @@ pub(crate) async fn slot(config: &Config, command: &SlotCommand) -> anyhow::Resu
     match command {
         SlotCommand::List(output) => list(&connect(config).await?, output.json).await,
         SlotCommand::Create { name: wanted, creation, output } => {
-            create(config, &name(wanted), creation.options(), output.json).await
+            create(config, &name(wanted), creation.options(config), output.json).await
         }
         SlotCommand::Forget { name: wanted, yes } => {
             forget(&connect_for(wanted).await?, &name(wanted), *yes).await

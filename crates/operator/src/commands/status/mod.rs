@@ -139,9 +139,6 @@ impl Collector<'_> {
         let (database, relay) = tokio::join!(self.query_postgres(), local_relay_status(config));
         let mut report = database
             .unwrap_or_else(|error| Report { postgres_error: Some(error.to_string()), ..Report::default() });
-        for problem in report.trouble.iter_mut().chain(&mut report.gap_summary) {
-            config.recover.adapt_fix(&mut problem.cure);
-        }
         if !report.is_before_init {
             report.search = Box::pin(self.search_left_out_rows()).await;
         }

@@ -1,11 +1,10 @@
 //! The arguments of `postrider tail`.
 
 use clap::Args;
-use clap::builder::PossibleValuesParser;
-use postrider_relay::{AggregateKey, OutcomeKind};
 use postrider_service::events::Filter;
 
 use crate::arguments::non_empty;
+use crate::selection::options::{Filters, Grammar, Part, Selector};
 
 #[derive(Debug, Args)]
 pub(crate) struct Tail {
@@ -18,30 +17,22 @@ pub(crate) struct Tail {
     /// Print one JSON object per line
     #[arg(long)]
     pub(crate) json: bool,
-    // Must be last: clap applies its help heading to all later arguments.
     #[command(flatten)]
-    selection: Selection,
+    selection: Filters<Outcomes>,
 }
 
-/// An event must match every filter, and any one value of a repeated filter.
-#[derive(Debug, Args)]
-#[command(next_help_heading = "Filters (an event must match all of them)")]
-struct Selection {
-    /// Select by aggregate, such as order/42 (repeatable)
-    #[arg(long, value_name = "TYPE/ID")]
-    aggregate: Vec<AggregateKey>,
-    /// Select by event type (repeatable)
-    #[arg(long = "type", value_name = "EVENT_TYPE", value_parser = non_empty())]
-    types: Vec<String>,
-    /// Select by outcome (repeatable)
-    #[arg(long, value_name = "VERDICT", value_parser = PossibleValuesParser::new(OutcomeKind::WORDS))]
-    verdict: Vec<String>,
+/// The outcomes that the relay's `/events` streams.
+#[derive(Debug)]
+pub(crate) struct Outcomes;
+
+impl Grammar for Outcomes {
+    const PARTS: &'static [Part] = &[Part::Aggregate, Part::Type, Part::Verdict];
 }
 
 impl Tail {
     /// Returns the filter, which matches every event if none was given.
     pub(crate) fn filter(&self) -> Filter {
-        let Selection { aggregate, types, verdict } = &self.selection;
+        let Selector { aggregate, types, verdict, .. } = &*self.selection;
         Filter { aggregates: aggregate.clone(), types: types.clone(), verdicts: verdict.clone() }
     }
 }

@@ -3,7 +3,7 @@
 use clap::Args;
 
 use crate::arguments::{Output, amqp_name, non_empty};
-use crate::selection::options::Selector;
+use crate::selection::options::{Filters, OutboxEvents};
 
 #[derive(Debug, Args)]
 #[command(mut_arg("until", |until| until.help("Select events before this time (default: five minutes ago)")))]
@@ -14,9 +14,6 @@ pub(crate) struct Verify {
     /// Send the missing events again
     #[arg(long)]
     pub(crate) repair: bool,
-    /// Has no effect, because the comparison is always strict
-    #[arg(long)]
-    strict: bool,
     /// Count only the consumer's messages from this source (default: all of its sources)
     #[arg(long, value_name = "SOURCE", requires = "consumer")]
     pub(crate) source: Option<String>,
@@ -37,9 +34,8 @@ pub(crate) struct Verify {
     pub(crate) limit: u32,
     #[command(flatten)]
     pub(crate) output: Output,
-    // Must be last: clap applies its help heading to all later arguments.
     #[command(flatten)]
-    pub(crate) filter: Selector,
+    pub(crate) filter: Filters<OutboxEvents>,
 }
 
 impl Verify {

@@ -281,6 +281,27 @@ async fn timers_and_spilled_scheduled_and_cancelled_events_survive_an_upgrade() 
     Ok(())
 }
 
+/// The first releases recorded a cause and an erasure only in the text, and later ones kept such rows as they were.
+#[tokio::test]
+async fn init_takes_the_causes_of_old_rows_from_their_texts() -> Result<()> {
+    let (server, _) = fresh_installation().await?;
+    let env = restore(&server, &Path::new(RELEASES).join("0.14.0")).await?;
+    env.execute(&format!(
+        "insert into postrider.quarantine (slot, commit_lsn, index, state, scope, reason, detail, attempts, committed_at)
+         select '{}', '0/1', row_number() over (), state, 'event', reason, detail, 1, now()
+         from (values ('parked', 'unrouted', ''), ('parked', 'channel_closed', 'closed: 404 NOT_FOUND'),
+           ('parked', 'channel_closed', 'closed: 406 PRECONDITION_FAILED'), ('released', 'follower', ''),
+           ('discarded', 'unrouted', 'erased')) old (state, reason, detail)",
+        env.name()
+    ))
+    .await?;
+    expect(&env.admin, "init", 0).await?;
+    let causes =
+        "select string_agg(cause, ' ' order by index) from postrider.quarantine where commit_lsn = '0/1'";
+    assert_eq!(env.text(causes).await?, "route route message follower erased");
+    Ok(())
+}
+
 /// Up to 0.13.0, a command could leave it to the relay to change the rows.
 #[tokio::test]
 async fn an_unapplied_request_takes_effect_after_an_upgrade() -> Result<()> {

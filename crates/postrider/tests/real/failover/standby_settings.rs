@@ -179,9 +179,9 @@ mod extended {
         admin.expect(&["slot", "drop", "--yes"]).await?;
         for command in ["doctor", "status", "run"] {
             let printed = one_host.output(&[command]).await?.to_string();
-            ensure!(printed.contains("postrider recover --no-failover"), "{printed}");
+            ensure!(printed.contains("postrider recover"), "{printed}");
         }
-        admin.expect(&["slot", "create", "--no-failover"]).await?;
+        admin.expect(&["slot", "create"]).await?;
         wait_findings(&one_host, &["PR-047", "PR-052"]).await?;
 
         // `synchronized_standby_slots` does not apply to this slot, and `sync_replication_slots` leaves its copy alone.

@@ -105,6 +105,60 @@ async fn deferred_messages_are_listed_shown_retried_and_discarded() -> Result<()
 }
 
 #[tokio::test]
+async fn several_ids_select_rows_and_deferred_messages() -> Result<()> {
+    let (_scope, sql, program) = inbox("deferred ids").await?;
+    sql.batch_execute(
+        "select defer('A-1', 'order/1', 'poison'); select defer('A-2', 'order/1', null); select defer('B-1', 'order/2', 'poison');
+         select postrider.inbox_record_failure('w', 'F', 'no ink')",
+    )
+    .await?;
+    assert_eq!(listed(&program, "--id F --id A-1 --id F").await?, "A-1 stopped, F failed");
+    let shown = json(&program, "inbox show --consumer w --id F --id A-2").await?;
+    assert_eq!([&shown[0]["message_id"], &shown[1]["message_id"]], ["F", "A-2"]);
+
+    expect_error(&program, "inbox discard --consumer w --id A-1 --id typo --yes", 1, "\"typo\"").await?;
+    expect(&program, "inbox discard --consumer w --id A-1 --id F", 2).await?;
+    assert_eq!(listed(&program, "").await?, "A-1 stopped, B-1 stopped, A-2 blocked, F failed");
+
+    expect(&program, "inbox retry --consumer w --id A-1 --id B-1", 0).await?;
+    assert_eq!(listed(&program, "--id A-1 --id B-1").await?, "A-1 retrying, B-1 retrying");
+    let (report, _) =
+        expect(&program, "inbox discard --consumer w --id A-1 --id A-2 --id F --yes", 0).await?;
+    ensure!(report.starts_with("discarded A-2 "), "{report}");
+    expect(&program, "inbox discard --consumer w --id B-1 --id lost --remember --yes", 0).await?;
+    assert_eq!(listed(&program, "").await?, "");
+    assert_eq!(json(&program, "inbox show --consumer w --id lost").await?["outcome"], "discarded");
+    Ok(())
+}
+
+#[tokio::test]
+async fn only_its_number_releases_a_copy_from_another_queue() -> Result<()> {
+    let (_scope, sql, program) = inbox("deferred copies").await?;
+    sql.batch_execute(
+        "select defer('A-1', 'order/1', 'poison'); select defer('B-1', 'order/2', 'poison');
+         select postrider.inbox_defer('w', 'A-1', 'A-1', '{}', '1 hour', null, null, 'renamed', '', 'order/1')",
+    )
+    .await?;
+    let copy = async || {
+        let list = json(&program, "inbox list").await?;
+        let copy = list.as_array().into_iter().flatten().find(|message| message["queue"] == "renamed");
+        copy.cloned().context("find the copy")
+    };
+    let stored = copy().await?;
+    assert_eq!(stored["reason"], "other_queue");
+    let (number, source) = (&stored["number"], stored["source"].as_str().context("a source")?);
+    for selector in ["--all", "--aggregate order/1", &format!("--id A-1 --source {source}")] {
+        let line = format!("inbox retry --consumer w {selector}");
+        expect_error(&program, &line, 1, &format!("--number {number}")).await?;
+        assert_eq!(copy().await?["status"], "stopped", "{selector}");
+    }
+    assert_eq!(listed(&program, "--id B-1").await?, "B-1 retrying");
+    expect(&program, &format!("inbox retry --consumer w --number {number}"), 0).await?;
+    assert_eq!(copy().await?["status"], "retrying");
+    Ok(())
+}
+
+#[tokio::test]
 async fn only_a_discard_of_the_stopped_messages_lets_their_followers_continue() -> Result<()> {
     let (_scope, sql, program) = inbox("deferred stopped").await?;
     sql.batch_execute(

@@ -177,7 +177,7 @@ async fn suggested_command_is_quoted_for_the_shell() -> Result<()> {
 }
 
 #[tokio::test]
-async fn discard_keeps_messages_without_a_parking_header() -> Result<()> {
+async fn discard_keeps_messages_that_may_not_be_parked() -> Result<()> {
     let consumer = ParkingConsumer::new("parked mistyped", QueueKind::Quorum).await?;
     let mark = ("inbox_parked_reason".to_owned(), Value::Text("poison".to_owned()));
     let marked = Message { headers: vec![mark], ..test_message("E-2") };
@@ -199,7 +199,7 @@ async fn discard_keeps_messages_without_a_parking_header() -> Result<()> {
     // `--unmarked` also discards messages that other programs have parked.
     let unconfirmed = consumer.call("discard --all --unmarked", 2).await?;
     ensure!(
-        unconfirmed.stderr.contains("discarding loses 2 messages (10 B) that have no header"),
+        unconfirmed.stderr.contains("discarding loses 2 messages (10 B) without a sign"),
         "{unconfirmed}"
     );
     ensure!(consumer.listed().await? == ["E-1", "E-3"]);

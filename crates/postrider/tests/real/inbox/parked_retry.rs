@@ -139,11 +139,11 @@ mod versioned {
             assert_eq!((work.depth().await?, parking.left().await?), (215, 0));
 
             publish(&url, "", parking.name(), messages).await?;
-            let (_, stderr) = call("discard --all --unmarked --yes --limit 5", 1).await?;
+            let (_, stderr) = call("discard --all --yes --limit 5", 1).await?;
             ensure!(stderr.contains("the messages after the first 5 stay"), "{stderr}");
-            let (_, stderr) = call("discard --all --unmarked", 2).await?;
+            let (_, stderr) = call("discard --all", 2).await?;
             ensure!(stderr.contains("the other 110 messages"), "{stderr}");
-            let (discarded, _) = call("discard --all --unmarked --yes", 0).await?;
+            let (discarded, _) = call("discard --all --yes", 0).await?;
             assert_eq!((discarded.lines().count(), parking.left().await?), (210, 0));
         }
         Ok(())

@@ -23,7 +23,8 @@ async fn filters_select_the_expected_rows() -> Result<()> {
     )
     .await?;
     env.execute(
-        "update postrider.quarantine set parked_at = now() - interval '3 hours' where index in (1, 4)",
+        "update postrider.quarantine set parked_at = now() - interval '3 hours' where index in (1, 4);
+         update postrider.quarantine set committed_at = now() - interval '2 days', event_type = 'paid' where index in (2, 3)",
     )
     .await?;
     for (args, expected) in [
@@ -43,6 +44,10 @@ async fn filters_select_the_expected_rows() -> Result<()> {
         ("--position 0/A0/2 --position 0/a0/4 --position 0/A1/2", &[2, 4]),
         ("--aggregate order/1 --reason follower --older-than 100m", &[1]),
         ("--id m-1 --reason unrouted", &[]),
+        ("--type paid", &[2, 3]),
+        ("--type paid --type placed --aggregate order/1", &[0, 1, 2]),
+        ("--since 1d", &[0, 1, 4, 5]),
+        ("--since 3d --until 1d", &[2, 3]),
         ("--limit 2", &[0, 1]),
         ("--limit 6", &[0, 1, 2, 3, 4, 5]),
     ] {
@@ -54,6 +59,10 @@ async fn filters_select_the_expected_rows() -> Result<()> {
     assert_eq!(stderr, "");
     let (_, stderr) = env.operator_json("quarantine list --id m-6", 0).await?;
     assert!(stderr.contains("--all-states"), "{stderr}");
+
+    // A type or a period selects only some events of an aggregate, so a discard leaves the others.
+    env.operator_json("quarantine discard --type paid --until 1d --aggregate order/1 --yes", 0).await?;
+    assert_eq!(env.listed_indexes("").await?, [0, 1, 3, 4, 5]);
     Ok(())
 }
 

@@ -102,11 +102,9 @@ async fn imported_failed_and_mistyped_events_do_not_pass_until_their_loss_is_acc
 
     let report = wait_report(&operator, "--since 1d --until now", 1, &["failed"]).await?;
     assert_eq!(missing_ids(&report), [&imported]);
-    for flag in ["", "--strict"] {
-        let (page, remarks) =
-            expect(&operator, &format!("verify --consumer billing --id {failed} {NOW} {flag}"), 1).await?;
-        assert_eq!(page.lines().last(), Some("unproven: 1 failed"), "{remarks}");
-    }
+    let (page, remarks) =
+        expect(&operator, &format!("verify --consumer billing --id {failed} {NOW}"), 1).await?;
+    assert_eq!(page.lines().last(), Some("unproven: 1 failed"), "{remarks}");
     let (_, remarks) = expect(&operator, "verify --consumer billing", 1).await?;
     assert!(remarks.contains("leaves out 2 newer events"), "{remarks}");
 
