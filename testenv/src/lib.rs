@@ -62,6 +62,7 @@ pub use rabbitmq::{RabbitMq, RabbitMqOptions};
 pub use refusal::Refusal;
 pub use scope::Scope;
 pub use servers::addresses::Addresses;
+pub use servers::roles::Roles;
 pub use source::Source;
 pub use sql::Sql;
 pub use test_env::TestEnv;

@@ -101,6 +101,10 @@ struct Scenario<'a> {
 /// Runs every step `rounds` times in random order, then recovers and expects every event. Returns the number of
 /// events. `env` must be freshly initialized.
 pub async fn run(env: &TestEnv, seed: u64, rounds: usize) -> Result<usize> {
+    // The checks examine the gaps, and `recover` is a step of its own.
+    let mut env = env.clone();
+    env.set("recover.auto", "false");
+    let env = &env;
     let load = Load { writers: 2, transactions_per_second: Some(50.0), seed, ..Load::default() };
     let consumer = Consumer::start(&env.queue).await?;
     let mut scenario = Scenario {

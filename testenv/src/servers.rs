@@ -7,5 +7,6 @@ pub mod economy;
 pub mod pair;
 pub mod postgres;
 pub mod rabbitmq;
+pub(crate) mod roles;
 pub mod scope;
 pub(crate) mod url;

@@ -5,7 +5,7 @@ use std::path::Path;
 use anyhow::{Context as _, Result};
 
 use crate::consumer::{Consumer, Queue, QueueKind};
-use crate::oracle::{Slot, Truth, Verdict, judge, polled_slots};
+use crate::oracle::{Slot, Truth, Verdict, judge};
 use crate::relay::Program;
 use crate::servers::postgres::fast_password;
 use crate::servers::postgres::sql::Sql;
@@ -14,15 +14,10 @@ use crate::source::Source;
 use crate::writer::{Backlog, Load, Writer, create_shop};
 
 const ROLES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../sql/roles.sql");
-const RELAY_ROLE: &str = "postrider_relay";
-const AUTOMATIC: [&str; 2] = ["recover.auto", "quarantine.auto_retry"];
 const RELAY_PASSWORD: &str = "relay-secret";
 
 /// A database, slot, publication, exchange and queue named after one [`Scope`], and the binary configured to
 /// use them.
-///
-/// Most tests examine a gap or a quarantined event before they resolve it with a command, so the relay does neither by itself.
-/// [`Self::use_defaults`] restores that.
 #[derive(Clone, Debug)]
 pub struct TestEnv {
     /// The database and the broker.
@@ -60,37 +55,30 @@ impl TestEnv {
             .set("postgres.publication", scope.name())
             .set("rabbitmq.url", scope.amqp_url())
             .set("rabbitmq.exchange", scope.name());
-        let admin = AUTOMATIC.iter().fold(admin, |admin, key| admin.set(key, "false"));
-        let program = admin.clone().set("postgres.url", scope.postgres_url(RELAY_ROLE, RELAY_PASSWORD));
+        let program =
+            admin.clone().set("postgres.url", scope.postgres_url(scope.roles().relay(), RELAY_PASSWORD));
         Self { scope, program, admin, queue }
     }
 
-    /// Lets the relay recover and retry by itself, as it does by default.
-    pub fn use_defaults(&mut self) {
-        for program in [&mut self.admin, &mut self.program] {
-            *program = AUTOMATIC.iter().fold(program.clone(), |program, key| program.unset(key));
-        }
+    /// Sets a configuration key for both the relay and the administrator's commands.
+    pub fn set(&mut self, key: &str, value: &str) {
+        self.admin = self.admin.clone().set(key, value);
+        self.program = self.program.clone().set(key, value);
     }
 
     /// Runs `roles.sql` and gives the relay's role its password.
     pub async fn grant(&self) -> Result<()> {
         let roles = std::fs::read_to_string(ROLES).context("read sql/roles.sql")?;
-        // Roles are shared by all databases but advisory locks are not, so every test locks in the database
-        // `postgres`.
-        let lock = Sql::connect(&self.scope.addresses().admin_url("postgres")).await?;
-        lock.batch_execute("select pg_advisory_lock(7205)").await.context("wait to create roles")?;
         let sql = self.sql().await?;
         sql.batch_execute(&roles).await.context("run sql/roles.sql")?;
-        // A polling test on the same server may have created the role without this attribute.
-        let replication = if polled_slots(&sql).await?.is_empty() { "replication" } else { "" };
-        let password =
-            format!("alter role {RELAY_ROLE} {replication} password '{}'", fast_password(RELAY_PASSWORD));
+        let relay = self.scope.roles().relay();
+        let password = format!("alter role {relay} password '{}'", fast_password(RELAY_PASSWORD));
         sql.batch_execute(&password).await.context("set the relay's password")
     }
 
     /// The database URL for the relay role.
     pub fn relay_url(&self) -> String {
-        self.scope.postgres_url(RELAY_ROLE, RELAY_PASSWORD)
+        self.scope.postgres_url(self.scope.roles().relay(), RELAY_PASSWORD)
     }
 
     /// A superuser's connection.

@@ -6,16 +6,17 @@ use anyhow::{Context as _, Result};
 
 use crate::servers::addresses::Addresses;
 use crate::servers::postgres::sql::Sql;
+use crate::servers::roles::Roles;
 use crate::wait::{LIMIT, eventually};
 
 /// Creates the database `name` with the objects of the script `schema`, which may be empty.
-pub(super) async fn create(server: &Addresses, name: &str, schema: &str) -> Result<()> {
+pub(super) async fn create(server: &Addresses, name: &str, schema: &str) -> Result<Roles> {
     let sql = Sql::connect(&server.admin_url("postgres")).await?;
-    if schema.is_empty() {
-        return copy(&sql, "template1", name).await;
-    }
-    let template = format!("schema_{:016x}", BuildHasherDefault::<DefaultHasher>::default().hash_one(schema));
-    if !exists(&sql, &template).await? {
+    let template = match schema {
+        "" => "template1".to_owned(),
+        _ => format!("schema_{:016x}", BuildHasherDefault::<DefaultHasher>::default().hash_one(schema)),
+    };
+    if !schema.is_empty() && !exists(&sql, &template).await? {
         // The lock ends with the session.
         sql.execute("select pg_advisory_lock(hashtext($1))", &[&template])
             .await
@@ -24,7 +25,8 @@ pub(super) async fn create(server: &Addresses, name: &str, schema: &str) -> Resu
             create_template(server, &sql, &template, schema, name).await?;
         }
     }
-    copy(&sql, &template, name).await
+    copy(&sql, &template, name).await?;
+    Roles::of(&sql, name).await
 }
 
 /// Builds the template under the name `draft`, so that a test that is interrupted leaves no incomplete one.
@@ -37,6 +39,8 @@ async fn create_template(
 ) -> Result<()> {
     copy(sql, "template1", draft).await?;
     let installer = Sql::connect(&server.admin_url(draft)).await?;
+    // A copy keeps the grants of its template. A role that the schema needs must therefore not be named after the draft.
+    installer.batch_execute("set postrider.shared_roles = on").await?;
     installer.batch_execute(schema).await.context("install the schema")?;
     drop(installer);
     // The server itself would wait for only five seconds.
@@ -61,8 +65,5 @@ async fn copy(sql: &Sql, template: &str, name: &str) -> Result<()> {
         sql.query_one("show server_version_num", &[]).await.context("read the version")?.get(0);
     let strategy = if version.starts_with("14") { "" } else { "strategy file_copy" };
     let create = format!("create database \"{name}\" template {template} {strategy}");
-    sql.batch_execute(&create).await.with_context(|| format!("create database {name}"))?;
-    // Tests can then name the standard roles, however many databases the server has.
-    let share = format!("alter database \"{name}\" set postrider.shared_roles = on");
-    sql.batch_execute(&share).await.context("share the roles")
+    sql.batch_execute(&create).await.with_context(|| format!("create database {name}"))
 }

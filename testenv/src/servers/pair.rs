@@ -17,6 +17,7 @@ use crate::install::temporary;
 use crate::servers::addresses::Addresses;
 use crate::servers::postgres::{Postgres, PostgresOptions};
 use crate::servers::rabbitmq::{RabbitMq, RabbitMqOptions};
+use crate::servers::roles::Roles;
 
 /// The environment variable with the path of a file that [`Addresses::write`] wrote.
 pub const SHARED: &str = "TESTENV_PAIR";
@@ -82,9 +83,13 @@ pub async fn shared() -> Result<&'static Addresses> {
     static FOUND: OnceCell<Addresses> = OnceCell::const_new();
     // This is never dropped. The watchdogs stop the servers when the process exits.
     static STARTED: OnceCell<Pair> = OnceCell::const_new();
-    let find = async || match std::env::var_os(SHARED) {
-        Some(path) => Addresses::read(Path::new(&path)),
-        None => Ok(STARTED.get_or_try_init(Pair::for_sharing).await?.addresses()),
+    let find = async || {
+        let addresses = match std::env::var_os(SHARED) {
+            Some(path) => Addresses::read(Path::new(&path))?,
+            None => STARTED.get_or_try_init(Pair::for_sharing).await?.addresses(),
+        };
+        Roles::reserve_on(&addresses).await?;
+        anyhow::Ok(addresses)
     };
     FOUND.get_or_try_init(find).await.context("find the servers that tests share")
 }

@@ -8,6 +8,7 @@ use crate::servers::pair::{self, Pair};
 use crate::servers::postgres::sql::Sql;
 use crate::servers::rabbitmq::GUEST;
 use crate::servers::rabbitmq::ctl::Ctl;
+use crate::servers::roles::Roles;
 use crate::servers::{database, url};
 
 /// Leaves room for suffixes within PostgreSQL's 63-byte identifier limit.
@@ -19,6 +20,7 @@ pub struct Scope {
     name: String,
     vhost: String,
     addresses: Addresses,
+    roles: Roles,
 }
 
 impl Scope {
@@ -40,8 +42,8 @@ impl Scope {
     /// Like [`Self::create`], with the objects of the script `schema`. It runs only once on each server, in a template.
     pub async fn with_schema(addresses: Addresses, test: &str, schema: &str) -> Result<Self> {
         let name = unique_name(test);
-        Box::pin(database::create(&addresses, &name, schema)).await?;
-        Ok(Self { name, vhost: "/".to_owned(), addresses })
+        let roles = Box::pin(database::create(&addresses, &name, schema)).await?;
+        Ok(Self { name, vhost: "/".to_owned(), addresses, roles })
     }
 
     /// The database name. It contains only `a-z`, `0-9` and `_`, so it is also valid for slots, roles,
@@ -50,10 +52,29 @@ impl Scope {
         &self.name
     }
 
+    /// The names of Postrider's roles in the database.
+    pub fn roles(&self) -> &Roles {
+        &self.roles
+    }
+
+    /// Turns on `postrider.shared_roles`, so that the database gets the standard roles even if another one uses them.
+    pub async fn share_roles(&mut self) -> Result<()> {
+        let share = format!("alter database {} set postrider.shared_roles = on", self.name);
+        self.connect().await?.batch_execute(&share).await?;
+        self.roles = Roles::standard();
+        Ok(())
+    }
+
     /// The same names on another PostgreSQL server, such as a promoted standby.
     #[must_use]
     pub fn on_postgres_port(&self, postgres_port: u16) -> Self {
         Self { addresses: Addresses { postgres_port, ..self.addresses.clone() }, ..self.clone() }
+    }
+
+    /// The same names in a cluster into which the database has been restored without its roles.
+    pub async fn restored_on(&self, postgres_port: u16) -> Result<Self> {
+        let moved = self.on_postgres_port(postgres_port);
+        Ok(Self { roles: Roles::of(&moved.connect().await?, &self.name).await?, ..moved })
     }
 
     /// The unique name with a suffix.

@@ -2,10 +2,9 @@
 
 use anyhow::Result;
 use postrider_postgres::{Admin, Error, Reason, Server};
+use testenv::Postgres;
 
-use crate::support::{
-    RELAY, RELAY_PASSWORD, TestEnv, expect_fatal, options, receives, shared, socket_url, start,
-};
+use crate::support::{RELAY, RELAY_PASSWORD, TestEnv, expect_fatal, options, receives, shared, socket_url};
 
 /// A closed port, below the range that test servers use.
 const DEAD: u16 = 1;
@@ -14,16 +13,20 @@ const DEAD: u16 = 1;
 async fn both_clients_use_the_first_writable_host() -> Result<()> {
     let live = shared().await?;
     let mut env = TestEnv::ready("several_hosts").await?;
-    let read_only = start({
+    let read_only = Postgres::start({
         let mut options = options();
         options.settings.push(("default_transaction_read_only".to_owned(), "off".to_owned()));
         options
     })
     .await?;
     let other = TestEnv::empty_on(&read_only, "several_hosts").await?;
+    other
+        .execute(&format!("create role {} login replication password '{RELAY_PASSWORD}'", env.roles.relay()))
+        .await?;
     other.execute("alter database several_hosts set default_transaction_read_only = on").await?;
+    let relay = env.roles.relay();
     env.server_url = format!(
-        "postgres://{RELAY}:{RELAY_PASSWORD}@127.0.0.1:{DEAD},127.0.0.1:{},127.0.0.1:{}/several_hosts\
+        "postgres://{relay}:{RELAY_PASSWORD}@127.0.0.1:{DEAD},127.0.0.1:{},127.0.0.1:{}/several_hosts\
          ?target_session_attrs=read-write",
         read_only.port(),
         live.port()
@@ -47,7 +50,7 @@ async fn both_clients_use_the_first_writable_host() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_unix_socket_serves_both_clients() -> Result<()> {
     let mut env = TestEnv::ready("socket").await?;
-    env.server_url = socket_url(shared().await?, RELAY, "socket");
+    env.server_url = socket_url(shared().await?, env.roles.relay(), "socket");
     let (admin, mut stream) = env.run().await?;
     assert!(admin.endpoint().starts_with('/'), "{}", admin.endpoint());
     env.insert("by the socket").await?;
@@ -56,7 +59,7 @@ async fn a_unix_socket_serves_both_clients() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn both_clients_support_md5_passwords() -> Result<()> {
-    let server = start(options()).await?;
+    let server = Postgres::start(options()).await?;
     let mut env = TestEnv::ready_on(&server, "md5").await?;
     env.execute("set password_encryption = md5; create role old login replication password 'old-secret'")
         .await?;

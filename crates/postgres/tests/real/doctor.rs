@@ -3,8 +3,9 @@
 use anyhow::Result;
 use postrider_operator::diagnosis;
 use postrider_postgres::{FindingCode, Reason, Severity, setup};
+use testenv::Postgres;
 
-use crate::support::{TestEnv, options, start};
+use crate::support::{TestEnv, options};
 
 const COLUMNS: &[&str] = &["id", "aggregate_type", "aggregate_id", "event_type", "payload"];
 
@@ -25,7 +26,7 @@ async fn a_fatal_problem_is_listed_first_with_its_fix() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_prepared_transaction_is_named() -> Result<()> {
-    let server = start({
+    let server = Postgres::start({
         let mut options = options();
         options.settings.push(("max_prepared_transactions".to_owned(), "2".to_owned()));
         options

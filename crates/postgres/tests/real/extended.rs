@@ -2,12 +2,12 @@
 
 use anyhow::{Context as _, Result};
 use postrider_postgres::{Reason, preflight};
-use testenv::{PostgresOptions, install};
+use testenv::{Postgres, PostgresOptions, install};
 
-use crate::support::{LIMIT, TestEnv, expect_fatal, options, receive_commit, receives, start};
+use crate::support::{LIMIT, TestEnv, expect_fatal, options, receive_commit, receives};
 
 async fn exercise(bin: std::path::PathBuf, major: u32) -> Result<()> {
-    let server = start(PostgresOptions { bin: Some(bin), ..options() }).await?;
+    let server = Postgres::start(PostgresOptions { bin: Some(bin), ..options() }).await?;
     let env = TestEnv::ready_on(&server, "version").await?;
     let (admin, mut stream) = env.run().await?;
     assert_eq!(admin.version(), major);

@@ -3,8 +3,9 @@
 
 use anyhow::{Context as _, Result};
 use postrider_postgres::{Error, Reason, preflight};
+use testenv::Postgres;
 
-use crate::support::{LIMIT, TestEnv, expect_fatal, options, receives, start};
+use crate::support::{LIMIT, TestEnv, expect_fatal, options, receives};
 
 /// Breaks an initialized database, expects `reason`, and checks that the fix works.
 async fn broken(name: &str, breaking: &str, reason: Reason) -> Result<()> {
@@ -46,9 +47,9 @@ problems! {
         create publication postrider for table postrider.outbox, postrider.command" => PublicationReplaced;
     cluster_replaced: "update postrider.relay set system_identifier = '1'" => SlotElsewhere;
     timeline_changed: "update postrider.relay set timeline = 7" => SlotElsewhere;
-    role_without_privileges: "revoke all on postrider.relay from postrider_relay" => Rights;
+    role_without_privileges: "revoke all on postrider.relay from RELAY_ROLE" => Rights;
     quarantine_missing: "drop table postrider.quarantine" => NoSchema;
-    role_without_the_quarantine: "revoke update on postrider.quarantine from postrider_relay" => Rights;
+    role_without_the_quarantine: "revoke update on postrider.quarantine from RELAY_ROLE" => Rights;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -74,7 +75,7 @@ async fn partitioned_outbox_by_its_partitions() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_server_crash_is_not_mistaken_for_a_recreated_slot() -> Result<()> {
-    let mut server = start(options()).await?;
+    let mut server = Postgres::start(options()).await?;
     let env = TestEnv::ready_on(&server, "crashed").await?;
     let (admin, mut stream) = env.run().await?;
     env.insert("read").await?;

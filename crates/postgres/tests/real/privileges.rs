@@ -10,7 +10,7 @@ use postrider_postgres::{
 };
 use testenv::Postgres;
 
-use crate::support::{INIT, TestEnv, expect_fatal, options, shared, socket_url, start};
+use crate::support::{INIT, TestEnv, expect_fatal, options, shared, socket_url};
 
 /// Creates a role that can only log in.
 async fn unprivileged_role(env: &TestEnv, server: &Postgres, role: &str) -> Result<Server> {
@@ -75,19 +75,19 @@ async fn inbox_commands_suggest_only_the_grants_they_need() -> Result<()> {
         (InboxCommand::Show, "inbox_shower", &[usage, select]),
         (InboxCommand::Retry, "inbox_retrier", &[usage, select, update]),
         (InboxCommand::Discard, "inbox_discarder", &[usage, select, delete]),
-        (InboxCommand::Prune, "inbox_pruner", &["grant postrider_consumer to "]),
+        (InboxCommand::Prune, "inbox_pruner", &["grant CONSUMER_ROLE to "]),
         (InboxCommand::PruneFailed, "inbox_weeder", &[usage, select, delete]),
     ] {
         let admin = Admin::connect(&unprivileged_role(&env, shared().await?, role).await?).await?;
         let problem = expect_fatal(command.run(&admin).await)?;
         assert_eq!(problem.reason, Reason::Rights, "{command:?}: {problem}");
-        assert_eq!(problem.cure, grants.iter().map(|grant| format!("{grant}{role}")).collect::<Vec<_>>());
+        assert_eq!(problem.cure, grants.iter().map(|grant| env.roles.fill(grant) + role).collect::<Vec<_>>());
         env.apply(&problem).await?;
         command.run(&admin).await?;
     }
     // A consumer can call the functions but cannot read the table.
     let server = unprivileged_role(&env, shared().await?, "inbox_worker").await?;
-    env.execute("grant postrider_consumer to inbox_worker").await?;
+    env.execute("grant CONSUMER_ROLE to inbox_worker").await?;
     let admin = Admin::connect(&server).await?;
     InboxCommand::Prune.run(&admin).await?;
     env.apply(&expect_fatal(InboxCommand::List.run(&admin).await)?).await?;
@@ -128,7 +128,7 @@ async fn make_inbox(env: &TestEnv, server: &Postgres, role: &str) -> Result<Vec<
 
 #[tokio::test(flavor = "multi_thread")]
 async fn inbox_installation_is_atomic_and_names_missing_privileges() -> Result<()> {
-    let server = start(options()).await?;
+    let server = Postgres::start(options()).await?;
     let fixes = |problems: &[FatalProblem]| {
         problems.iter().flat_map(|problem| problem.cure.clone()).collect::<Vec<_>>()
     };
@@ -139,12 +139,11 @@ async fn inbox_installation_is_atomic_and_names_missing_privileges() -> Result<(
     let problems = make_inbox(&env, &server, "dbo").await?;
     assert_eq!(fixes(&problems), ["create role postrider_consumer nologin"]);
     assert!(problems[0].why.contains("CREATEROLE"), "{}", problems[0]);
-    env.execute("create role worker login in role postrider_consumer").await?;
-    let claim = "set role worker; select postrider.inbox_claim('worker', 'E-42')";
+    let claim = "set role CONSUMER_ROLE; select postrider.inbox_claim('worker', 'E-42')";
     env.execute(claim).await?;
 
     let env = TestEnv::empty_on(&server, "of_nobody").await?;
-    env.execute("create role guest login").await?;
+    env.execute("create role guest login createrole").await?;
     let problems = make_inbox(&env, &server, "guest").await?;
     assert_eq!(fixes(&problems), ["grant create on database of_nobody to guest"]);
     env.execute(claim).await?;
@@ -183,7 +182,7 @@ async fn an_inbox_with_several_owners_needs_a_superuser() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn init_names_the_privilege_or_owner_for_each_step() -> Result<()> {
-    let server = start(options()).await?;
+    let server = Postgres::start(options()).await?;
     let mut env = TestEnv::empty_on(&server, "of_relay").await?;
     let table: TableName = "shop.events".parse()?;
     env.target = RelayTarget::new("of_relay", "postrider", vec![table])?;
@@ -230,7 +229,7 @@ async fn init_names_the_privilege_or_owner_for_each_step() -> Result<()> {
 /// Neither the relay nor `doctor` needs privileges on the outbox or its schema.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_doctor_examines_a_table_in_a_schema_that_its_role_may_not_use() -> Result<()> {
-    let server = start(options()).await?;
+    let server = Postgres::start(options()).await?;
     let mut env = TestEnv::empty_on(&server, "doctor_outside").await?;
     env.target = RelayTarget::new("doctor_outside", "postrider", vec!["shop.events".parse()?])?;
     env.execute("create schema shop; create table shop.events (aggregate_id text, gone int)").await?;

@@ -49,18 +49,19 @@ async fn the_files_repair_each_kind_of_object_and_leave_no_setting() -> Result<(
         (select count(*) from information_schema.columns where table_schema = 'postrider'),
         (select string_agg(tgenabled::text, '') from pg_trigger where tgname = 'stamp'),
         (select proconfig from pg_proc where proname = 'inbox_claim'),
-        has_column_privilege('postrider_operator', 'postrider.quarantine', 'body', 'update'),
-        has_schema_privilege('postrider_consumer', 'postrider', 'usage'),
+        has_column_privilege('OPERATOR_ROLE', 'postrider.quarantine', 'body', 'update'),
+        has_schema_privilege('CONSUMER_ROLE', 'postrider', 'usage'),
         has_function_privilege('public', 'postrider.erase'::regproc, 'execute'),
         current_setting('lock_timeout'), current_setting('check_function_bodies'))";
+    let state = &env.roles.fill(state);
     env.execute("begin; set local lock_timeout = '1min'").await?;
     let expected = text(&env.sql, state).await?;
     for damage in [
         "drop index postrider.inbox_open",
         "alter table postrider.relay disable trigger stamp",
         "alter function postrider.inbox_claim reset all",
-        "revoke update (body) on postrider.quarantine from postrider_operator",
-        "revoke usage on schema postrider from postrider_consumer",
+        "revoke update (body) on postrider.quarantine from OPERATOR_ROLE",
+        "revoke usage on schema postrider from CONSUMER_ROLE",
         "grant execute on function postrider.erase to public",
         "alter table postrider.quarantine drop column replay_id",
     ] {
@@ -200,7 +201,7 @@ async fn an_upgrade_gives_way_to_the_application() -> Result<()> {
 
 /// The versions of the ids that a writer gets from an insert, from `emit` and from `schedule`.
 async fn id_versions(env: &TestEnv) -> Result<String> {
-    env.execute("set role postrider_writer").await?;
+    env.execute("set role WRITER_ROLE").await?;
     let versions = "with inserted as (
             insert into postrider.outbox (aggregate_type, aggregate_id, event_type) values ('a', 'b', 'c') returning id)
         select concat(substr(id::text, 15, 1), substr(postrider.emit('a', 'b', 'c', '{}')::text, 15, 1),

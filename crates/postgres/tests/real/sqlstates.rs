@@ -4,7 +4,7 @@ use anyhow::{Result, bail};
 use postrider_postgres::{Admin, Error, Reason, Server};
 use testenv::{Postgres, PostgresOptions, Stop, lack};
 
-use crate::support::{RELAY, RELAY_PASSWORD, TestEnv, expect_fatal, options, receives, shared, start};
+use crate::support::{RELAY, RELAY_PASSWORD, TestEnv, expect_fatal, options, receives, shared};
 
 /// Extracts the message of the expected outage.
 fn outage<T>(result: Result<T, Error>) -> Result<String> {
@@ -47,7 +47,7 @@ async fn switch_to_german(server: &mut Postgres) -> Result<()> {
 async fn the_language_of_the_messages_changes_nothing() -> Result<()> {
     // Use the system's server if there is one, because conda-forge builds PostgreSQL without translations.
     let bin = Some(testenv::Versions::default().postgres_bin()?);
-    let mut server = start(PostgresOptions { bin, ..options() }).await?;
+    let mut server = Postgres::start(PostgresOptions { bin, ..options() }).await?;
     switch_to_german(&mut server).await?;
     let env = TestEnv::ready_on(&server, "german").await?;
     let login = async |url: &str| expect_fatal(Admin::connect(&Server::parse(url)?).await);
@@ -70,7 +70,7 @@ async fn the_language_of_the_messages_changes_nothing() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_demoted_host_is_left_for_the_new_primary() -> Result<()> {
-    let mut old = start(options()).await?;
+    let mut old = Postgres::start(options()).await?;
     let new = TestEnv::ready("demoted").await?;
     let mut env = TestEnv::ready_on(&old, "demoted").await?;
     let alone = env.server_url.clone();

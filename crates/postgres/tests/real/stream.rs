@@ -7,7 +7,7 @@ use postrider_postgres::{Admin, Error, Reason, SlotStream, preflight};
 use postrider_relay::Frame;
 use testenv::{Postgres, PostgresOptions, Sql, eventually};
 
-use crate::support::{LIMIT, TestEnv, expect_fatal, options, receive_commit, receives, start, watermark};
+use crate::support::{LIMIT, TestEnv, expect_fatal, options, receive_commit, receives, watermark};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_transaction_arrives_as_frames() -> Result<()> {
@@ -133,7 +133,7 @@ async fn close_succeeds_with_unread_frames() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn ended_sessions_are_outages_and_can_be_restarted() -> Result<()> {
-    let mut server = start(options()).await?;
+    let mut server = Postgres::start(options()).await?;
     let env = TestEnv::ready_on(&server, "ended").await?;
 
     let (admin, mut stream) = env.run().await?;
@@ -193,7 +193,7 @@ async fn outage(stream: &mut SlotStream) -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_slot_lost_while_streaming_is_fatal() -> Result<()> {
-    let server = start(PostgresOptions { max_slot_wal_keep_size_mb: Some(1), ..options() }).await?;
+    let server = Postgres::start(PostgresOptions { max_slot_wal_keep_size_mb: Some(1), ..options() }).await?;
     let env = TestEnv::ready_on(&server, "lost_while_streaming").await?;
     let (_admin, mut stream) = env.run().await?;
     for _ in 0..4 {
@@ -217,7 +217,7 @@ async fn a_slot_lost_while_streaming_is_fatal() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_idle_server_is_not_a_dead_link() -> Result<()> {
-    let server = start(PostgresOptions { wal_sender_timeout_ms: Some(1000), ..options() }).await?;
+    let server = Postgres::start(PostgresOptions { wal_sender_timeout_ms: Some(1000), ..options() }).await?;
     let env = TestEnv::ready_on(&server, "idle").await?;
     let (admin, mut stream) = env.run().await?;
     // Stay idle for three times `wal_sender_timeout`.
@@ -258,7 +258,7 @@ async fn try_next_returns_buffered_frames() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_shutdown_is_recognized_and_completes_after_disconnecting() -> Result<()> {
-    let mut server = start(options()).await?;
+    let mut server = Postgres::start(options()).await?;
     let env = TestEnv::ready_on(&server, "shutdown").await?;
     let (admin, mut stream) = env.run().await?;
     env.insert("owed").await?;

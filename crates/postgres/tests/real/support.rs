@@ -11,11 +11,12 @@ use postrider_relay::{
     Backoff, CheckOutcome, Frame, Lsn, MappingSettings, Now, Output, QuarantineScope, Relay, Settings,
     Unrouted, Watermark,
 };
-use testenv::{Postgres, PostgresOptions, Sql, eventually};
+use testenv::{Postgres, PostgresOptions, Roles, Sql, eventually};
 use tokio::sync::OnceCell;
 
 pub(crate) use testenv::LIMIT;
 
+/// The relay's login in the first database of a private server.
 pub(crate) const RELAY: &str = "postrider_relay";
 pub(crate) const RELAY_PASSWORD: &str = "relay-secret";
 
@@ -28,20 +29,16 @@ static SHARED: OnceCell<Postgres> = OnceCell::const_new();
 pub(crate) async fn shared() -> Result<&'static Postgres> {
     // Slots are not dropped after a test.
     let settings = vec![("max_replication_slots".to_owned(), "256".to_owned())];
-    SHARED.get_or_try_init(|| start(PostgresOptions { settings, ..options() })).await
+    let start = async || {
+        let server = Postgres::start(PostgresOptions { settings, ..options() }).await?;
+        Roles::reserve_standard(&Sql::connect(&socket_url(&server, "postgres", "postgres")).await?).await?;
+        anyhow::Ok(server)
+    };
+    SHARED.get_or_try_init(start).await
 }
 
 pub(crate) fn options() -> PostgresOptions {
     PostgresOptions { fsync: false, ..PostgresOptions::default() }
-}
-
-/// A server with the relay's role.
-pub(crate) async fn start(options: PostgresOptions) -> Result<Postgres> {
-    let server = Postgres::start(options).await?;
-    let sql = Sql::connect(&socket_url(&server, "postgres", "postgres")).await?;
-    let password = testenv::postgres::fast_password(RELAY_PASSWORD);
-    sql.batch_execute(&format!("create role {RELAY} login replication password '{password}'")).await?;
-    Ok(server)
 }
 
 /// A URL for the Unix socket, which uses trust authentication.
@@ -55,6 +52,7 @@ pub(crate) struct TestEnv {
     pub(crate) sql: Sql,
     pub(crate) owner: Admin,
     pub(crate) target: RelayTarget,
+    pub(crate) roles: Roles,
 }
 
 impl TestEnv {
@@ -66,13 +64,14 @@ impl TestEnv {
     pub(crate) async fn empty_on(server: &Postgres, name: &str) -> Result<TestEnv> {
         let admin = Sql::connect(&socket_url(server, "postgres", "postgres")).await?;
         admin.batch_execute(&format!("create database {name}")).await?;
-        admin.batch_execute(&format!("alter database {name} set postrider.shared_roles = on")).await?;
+        let roles = Roles::of(&admin, name).await?;
         let owner_url = socket_url(server, "postgres", name);
         Ok(TestEnv {
-            server_url: server.url(RELAY, RELAY_PASSWORD, name),
+            server_url: server.url(roles.relay(), RELAY_PASSWORD, name),
             sql: Sql::connect(&owner_url).await?,
             owner: Admin::connect(&Server::parse(&owner_url)?).await?,
             target: RelayTarget::new(name, "postrider", vec![TableName::default_outbox()])?,
+            roles,
         })
     }
 
@@ -92,11 +91,11 @@ impl TestEnv {
         self.grant().await
     }
 
-    /// Runs `roles.sql`. Roles are cluster-wide, so only one test may do this at a time.
+    /// Runs `roles.sql` and gives the relay's role its password.
     pub(crate) async fn grant(&self) -> Result<(), Error> {
-        static ROLES: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
-        let _one_at_a_time = ROLES.lock().await;
-        self.sql.batch_execute(ROLES_SQL).await.map_err(|e| Error::Outage(format!("{e:?}").into()))
+        let password = testenv::postgres::fast_password(RELAY_PASSWORD);
+        let script = format!("{ROLES_SQL}; alter role {} password '{password}'", self.roles.relay());
+        self.sql.batch_execute(&script).await.map_err(|e| Error::Outage(format!("{e:?}").into()))
     }
 
     pub(crate) fn server(&self) -> Server {
@@ -143,8 +142,10 @@ impl TestEnv {
         Ok(())
     }
 
+    /// Runs statements as a superuser. They may contain the placeholders of [`Roles::fill`].
     pub(crate) async fn execute(&self, statements: &str) -> Result<()> {
-        self.sql.batch_execute(statements).await.with_context(|| format!("execute {statements}"))
+        let statements = self.roles.fill(statements);
+        self.sql.batch_execute(&statements).await.with_context(|| format!("execute {statements}"))
     }
 
     pub(crate) async fn inspect(&self) -> Result<Inspection, Error> {

@@ -4,10 +4,10 @@ use anyhow::Result;
 use postrider_postgres::{Error, Reason};
 use testenv::{Postgres, PostgresOptions, Tls};
 
-use crate::support::{TestEnv, expect_fatal, options, receives, start};
+use crate::support::{TestEnv, expect_fatal, options, receives};
 
 async fn encrypted_only(name: &str) -> Result<(Postgres, TestEnv)> {
-    let server = start(PostgresOptions { tls: Tls::Offered, ..options() }).await?;
+    let server = Postgres::start(PostgresOptions { tls: Tls::Offered, ..options() }).await?;
     let env = TestEnv::ready_on(&server, name).await?;
     let path: String = env.sql.query_one("show hba_file", &[]).await?.get(0);
     std::fs::write(&path, std::fs::read_to_string(&path)?.replace("host ", "hostssl "))?;
@@ -68,7 +68,7 @@ async fn large_transactions_pass_the_private_socket() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn an_untrusted_certificate_is_rejected() -> Result<()> {
     let (_server, mut env) = encrypted_only("untrusted").await?;
-    let other_server = start(PostgresOptions { tls: Tls::Offered, ..options() }).await?;
+    let other_server = Postgres::start(PostgresOptions { tls: Tls::Offered, ..options() }).await?;
     let other =
         other_server.certificates().expect("it was started with TLS").authority().display().to_string();
     for (host, query) in [

@@ -170,9 +170,7 @@ async fn an_invalid_edit_is_reported() -> Result<()> {
         // The operator role is allowed to make these edits.
         fixture
             .env
-            .execute(&format!(
-                "set role postrider_operator; update postrider.quarantine set {edit}; reset role"
-            ))
+            .execute(&format!("set role OPERATOR_ROLE; update postrider.quarantine set {edit}; reset role"))
             .await?;
         let (rows, _) = fixture.page(&[], &[], 1, 1).await?;
         let row = rows.first().context("find the row")?;

@@ -147,7 +147,7 @@ async fn a_missing_delete_privilege_skips_pruning_and_is_reported_by_doctor() ->
         .env
         .execute(
             "update postrider.quarantine set state = 'delivered', changed_at = now() - interval '8 days';
-             revoke delete on postrider.quarantine, postrider.command from postrider_relay",
+             revoke delete on postrider.quarantine, postrider.command from RELAY_ROLE",
         )
         .await?;
     assert_eq!(fixture.prune(None).await?, (0, 0, None));

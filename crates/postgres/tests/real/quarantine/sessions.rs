@@ -210,9 +210,9 @@ async fn missing_tables_and_privileges_are_fatal_until_fixed() -> Result<()> {
     let task = Task::Store(vec![fixture.row(1, "a")]);
     for (breaking, reason) in [
         ("drop table postrider.quarantine", Reason::NoSchema),
-        ("revoke insert on postrider.quarantine from postrider_relay", Reason::Rights),
-        ("revoke all on postrider.relay from postrider_relay", Reason::Rights),
-        ("revoke usage on schema postrider from postrider_relay", Reason::Rights),
+        ("revoke insert on postrider.quarantine from RELAY_ROLE", Reason::Rights),
+        ("revoke all on postrider.relay from RELAY_ROLE", Reason::Rights),
+        ("revoke usage on schema postrider from RELAY_ROLE", Reason::Rights),
     ] {
         fixture.env.execute(breaking).await?;
         let problem = expect_fatal(fixture.quarantine.perform_task(&task).await)?;

@@ -232,7 +232,6 @@ impl Site {
             for each row when (new.number = 1) execute function public.pause()";
         self.sql.batch_execute(statements).await?;
         self.write().await?;
-        self.set("recover.auto", "true");
         self.start_relay()?;
         self.session_waiting_for("PgSleep").await
     }

@@ -45,14 +45,15 @@ async fn survives_walsender_termination() -> Result<()> {
 async fn waits_while_the_connection_limit_is_reached() -> Result<()> {
     survives("no connection free", Options::default(), async |scenario| {
         let sql = scenario.env.sql().await?;
-        sql.batch_execute("alter role postrider_relay connection limit 0").await?;
-        sql.batch_execute(
-            "select pg_terminate_backend(pid) from pg_stat_activity where usename = 'postrider_relay'",
-        )
+        let relay = scenario.env.scope.roles().relay().to_owned();
+        sql.batch_execute(&format!("alter role {relay} connection limit 0")).await?;
+        sql.batch_execute(&format!(
+            "select pg_terminate_backend(pid) from pg_stat_activity where usename = '{relay}'"
+        ))
         .await?;
         scenario.relay().wait_log("53300", LIMIT).await?;
         scenario.relay().wait_reason("postgres", LIMIT).await?;
-        sql.batch_execute("alter role postrider_relay connection limit -1").await?;
+        sql.batch_execute(&format!("alter role {relay} connection limit -1")).await?;
         scenario.relay().wait_ready(LIMIT).await
     })
     .await

@@ -56,7 +56,9 @@ async fn wait_slot_past(scenario: &Scenario, message_id: &str) -> Result<()> {
 
 #[tokio::test]
 async fn event_is_outstanding_until_its_quarantine_row_is_committed() -> Result<()> {
-    let options = Options { keys: "order.#", ..Options::default() }.set("retry.attempts", "2");
+    let options = Options { keys: "order.#", ..Options::default() }
+        .set("retry.attempts", "2")
+        .set("quarantine.auto_retry", "false");
     run_scenario("quarantine out of reach", options, async |scenario| {
         scenario.watch_commits().await?;
         scenario.start_under_load().await?;
@@ -82,7 +84,8 @@ async fn event_is_outstanding_until_its_quarantine_row_is_committed() -> Result<
 
 #[tokio::test]
 async fn event_for_a_missing_exchange_is_quarantined_after_its_attempts() -> Result<()> {
-    survives("missing exchange", Options::default().set("retry.attempts", "3"), async |scenario| {
+    let options = Options::default().set("retry.attempts", "3").set("quarantine.auto_retry", "false");
+    survives("missing exchange", options, async |scenario| {
         scenario.watch_commits().await?;
         let before = scenario.connections().await?;
         ensure!(before.len() == 1, "expected the relay's connection: {before:?}");
@@ -109,7 +112,8 @@ mod extended {
     #[tokio::test]
     async fn unroutable_event_is_retried_and_then_quarantined() -> Result<()> {
         // Run alone, because the test samples the slot's position during the few seconds of retries.
-        let options = Options { keys: "order.#", alone: true, ..Options::default() };
+        let options = Options { keys: "order.#", alone: true, ..Options::default() }
+            .set("quarantine.auto_retry", "false");
         run_scenario("unroutable", options, async |scenario| {
             scenario.watch_commits().await?;
             scenario.start_under_load().await?;

@@ -29,7 +29,7 @@ async fn wait_undelivered(scenario: &Scenario, count: usize) -> Result<()> {
 
 #[tokio::test]
 async fn parked_aggregates_are_resent_in_order_under_load() -> Result<()> {
-    let options = options().set("quarantine.auto_retry", "true").set("quarantine.burst_events", "1000");
+    let options = options().set("quarantine.burst_events", "1000");
     run_scenario("auto retry", options, async |scenario| {
         scenario.start_relay().await?;
         let missing = scenario.env.scope.named("missing");
@@ -54,7 +54,7 @@ async fn parked_aggregates_are_resent_in_order_under_load() -> Result<()> {
 
 #[tokio::test]
 async fn independent_events_are_resent() -> Result<()> {
-    let options = options().set("quarantine.auto_retry", "true").set("quarantine.unrouted", "event");
+    let options = options().set("quarantine.unrouted", "event");
     run_scenario("auto retry events", options, async |scenario| {
         scenario.start_relay().await?;
         for aggregate in ["a", "b", "c"] {
@@ -70,7 +70,7 @@ async fn independent_events_are_resent() -> Result<()> {
 
 #[tokio::test]
 async fn invalid_events_and_those_parked_by_an_operator_stay_parked() -> Result<()> {
-    run_scenario("auto retry exclusions", options(), async |scenario| {
+    run_scenario("auto retry exclusions", options().set("quarantine.auto_retry", "false"), async |scenario| {
         scenario.start_relay().await?;
         let by_operator = scenario.write_event(&unrouted("operator", 1)).await?;
         let before_invalid = scenario.write_event(&unrouted("invalid", 1)).await?;

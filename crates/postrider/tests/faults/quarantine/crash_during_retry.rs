@@ -80,7 +80,9 @@ mod extended {
     async fn retry_survives_relay_and_broker_crashes() -> Result<()> {
         let load = Load { orders: 100, transactions_per_second: Some(40.0), ..Load::default() };
         // The rate limit makes the retry last for several crashes.
-        let options = Options { load, ..Options::default() }.set("limits.events_per_second", "400");
+        let options = Options { load, ..Options::default() }
+            .set("limits.events_per_second", "400")
+            .set("quarantine.auto_retry", "false");
         run_scenario("retry under fire", options, async |scenario| {
             scenario.start_under_load().await?;
             let (sql, mut written) = (scenario.env.sql().await?, 0);

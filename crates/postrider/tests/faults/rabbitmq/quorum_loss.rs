@@ -73,6 +73,7 @@ mod extended {
         let mut cluster = Cluster::start().await?;
         let url = cluster.node().guest_url();
         let options = Options::default()
+            .set("quarantine.auto_retry", "false")
             .set("rabbitmq.lanes", "4")
             .set("rabbitmq.confirm_timeout_ms", "3000")
             .set("retry.attempts", "2");

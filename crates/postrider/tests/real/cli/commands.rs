@@ -177,9 +177,9 @@ async fn doctor_reports_fatal_problems_with_fixes() -> Result<()> {
     assert!(of("broker").to_string().contains(&missing), "{errors:?}");
     env.apply_fix(&fix).await?;
 
-    env.execute("revoke insert on postrider.quarantine from postrider_relay").await?;
+    env.execute("revoke insert on postrider.quarantine from RELAY_ROLE").await?;
     let (printed, _) = expect(&env.program, "doctor", 1).await?;
-    let fix = "grant insert on postrider.quarantine to postrider_relay";
+    let fix = &env.with_roles("grant insert on postrider.quarantine to RELAY_ROLE");
     assert!(printed.contains(&format!("  cure: {fix}\n")), "{printed}");
     env.apply_fix(fix).await?;
     expect(&env.program, "doctor", 0).await.map(drop)
@@ -200,7 +200,7 @@ async fn the_configuration_is_shown_without_secrets() -> Result<()> {
     let env = TestEnv::new("config").await?;
     let (printed, _) = expect(&env.program, "config", 0).await?;
     assert_no_secrets(&printed);
-    assert!(printed.contains("postgres://postrider_relay:***@127.0.0.1"), "{printed}");
+    assert!(printed.contains(&env.with_roles("postgres://RELAY_ROLE:***@127.0.0.1")), "{printed}");
     assert!(printed.contains("amqp://guest:***@127.0.0.1") && printed.contains(env.name()), "{printed}");
     // A password file can replace the password in the URL.
     let file = tempfile::NamedTempFile::new()?.into_temp_path();

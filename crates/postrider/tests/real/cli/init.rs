@@ -114,14 +114,18 @@ async fn init_creates_a_working_inbox() -> Result<()> {
     ensure!(env.text("select count(*)::text from pg_namespace where nspname = 'postrider'").await? == "0");
     let (printed, _) = expect(&env.admin, "init --inbox --verbose", 0).await?;
     ensure!(printed.starts_with("schema postrider: created\ntable postrider.inbox: created\n"), "{printed}");
-    ensure!(printed.ends_with("next: grant postrider_consumer to the role that your consumer logs in as\n"));
+    ensure!(
+        printed.ends_with(
+            &env.with_roles("next: grant CONSUMER_ROLE to the role that your consumer logs in as\n")
+        )
+    );
     ensure!(env.text("select postrider.inbox_claim('worker', 'E-42')").await? == "process");
     let (printed, _) = expect(&env.admin, "init --inbox", 0).await?;
     ensure!(!printed.contains("created"), "{printed}");
     let replication = "select ((select count(*) from pg_publication)
         + (select count(*) from pg_replication_slots where database = current_database()))::text";
     ensure!(env.text(replication).await? == "0");
-    let only_consumers = "select (has_function_privilege('postrider_consumer', oid, 'execute')
+    let only_consumers = "select (has_function_privilege('CONSUMER_ROLE', oid, 'execute')
         and not exists (select from aclexplode(proacl) where grantee = 0))::text
         from pg_proc where oid = to_regproc('postrider.inbox_claim')";
     ensure!(env.text(only_consumers).await? == "true");

@@ -14,13 +14,6 @@ const GRANTEES: &str = "
 select string_agg(distinct rolname, ' ' order by rolname) from pg_shdepend join pg_roles r on r.oid = refobjid
 where dbid = (select oid from pg_database where datname = current_database()) and rolname ~ '^postrider_'";
 
-/// An empty database with PostgreSQL's default settings.
-async fn service(server: &Postgres, name: &str) -> Result<TestEnv> {
-    let env = TestEnv::uninitialized_on(server, name).await?;
-    env.execute(&format!("alter database {} reset all; set postrider.shared_roles = ''", env.name())).await?;
-    Ok(env)
-}
-
 fn own_roles(env: &TestEnv) -> String {
     ROLES.map(|role| format!("{role}_of_{}", env.name())).join(" ")
 }
@@ -49,7 +42,10 @@ async fn expect_delivery_with_own_login(env: &mut TestEnv) -> Result<()> {
 #[tokio::test]
 async fn each_further_database_gets_roles_of_its_own() -> Result<()> {
     let server = Postgres::start(PostgresOptions { fsync: false, ..PostgresOptions::default() }).await?;
-    let (first, mut second) = (service(&server, "first").await?, service(&server, "second").await?);
+    let (first, mut second) = (
+        TestEnv::uninitialized_on(&server, "first").await?,
+        TestEnv::uninitialized_on(&server, "second").await?,
+    );
     let (early_script, _) = expect(&second.admin, "init --inbox --dry-run", 0).await?;
     install(&first).await?;
     let error = second.execute(&early_script).await.err().context("refuse the script")?;
@@ -61,7 +57,7 @@ async fn each_further_database_gets_roles_of_its_own() -> Result<()> {
     );
 
     // The files choose the same roles as `init`, and neither changes the other's choice.
-    let third = service(&server, "third").await?;
+    let third = TestEnv::uninitialized_on(&server, "third").await?;
     run_files(&third).await?;
     assert_eq!(third.text(GRANTEES).await?, own_roles(&third));
     let (plan, _) = expect(&third.admin, "init --inbox --dry-run", 0).await?;
@@ -86,15 +82,15 @@ async fn each_further_database_gets_roles_of_its_own() -> Result<()> {
 async fn shared_roles_keep_working_and_doctor_prints_how_to_separate_them() -> Result<()> {
     let server = Postgres::start(PostgresOptions { fsync: false, ..PostgresOptions::default() }).await?;
     let first = TestEnv::on_server(&server, "first").await?;
-    let mut second = TestEnv::on_server(&server, "second").await?;
-    expect(&second.admin, "init --inbox", 0).await?;
+    let mut second = TestEnv::sharing_roles_on(&server, "second").await?;
+    expect(&second.admin, "init --roles", 0).await?;
     expect(&first.admin, "init --inbox", 0).await?;
+    expect(&second.admin, "init --inbox", 0).await?;
     expect(&second.program, "doctor", 0).await?;
     second
         .execute(&format!(
-            "alter database {} reset all; alter database {} reset all; set postrider.shared_roles = '';
+            "alter database {} reset all; set postrider.shared_roles = '';
              create role app login in role postrider_writer, postrider_operator, postrider_consumer",
-            first.name(),
             second.name()
         ))
         .await?;

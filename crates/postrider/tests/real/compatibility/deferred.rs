@@ -31,7 +31,7 @@ pub(super) async fn leave(env: &TestEnv, interface: &mut Interface) -> Result<()
 pub(super) async fn expect_completion(env: &TestEnv) -> Result<()> {
     let claim_new = "select postrider.inbox_claim_in_order('billing', 'A3', aggregate => 'order/A')";
     expect(&env.admin, "inbox retry --consumer billing --all", 0).await?;
-    env.execute("set role postrider_consumer").await?;
+    env.execute("set role CONSUMER_ROLE").await?;
     assert_eq!(env.text(claim_new).await?, "defer");
     let mut handled = Vec::new();
     for _ in 0..4 {

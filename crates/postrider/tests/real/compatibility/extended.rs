@@ -45,7 +45,8 @@ async fn expect_same_definitions(left: &TestEnv, right: &TestEnv) -> Result<()> 
 }
 
 async fn empty_database(server: &Postgres) -> Result<TestEnv> {
-    TestEnv::uninitialized_on(server, "upgrade").await
+    // The recorded dumps name the standard roles, and one server takes all of them.
+    TestEnv::sharing_roles_on(server, "upgrade").await
 }
 
 /// Starts a server without any roles, and installs everything with the binary alone.
@@ -54,7 +55,7 @@ async fn fresh_installation() -> Result<(Postgres, TestEnv)> {
     let env = empty_database(&server).await?;
     expect(&env.admin, "init --roles", 0).await?;
     expect(&env.admin, "init --inbox", 0).await?;
-    env.execute("alter role postrider_relay password 'relay-secret'").await?;
+    env.execute("alter role RELAY_ROLE password 'relay-secret'").await?;
     Ok((server, env))
 }
 
@@ -77,7 +78,9 @@ async fn load(server: &Postgres, release: &Path, dump: &str) -> Result<TestEnv> 
 /// Loads a release's WAL database. A dump contains no slot, so this creates one after the recorded positions and
 /// points the relay's row and its erasures at this cluster.
 async fn restore(server: &Postgres, release: &Path) -> Result<TestEnv> {
-    let env = load(server, release, "database.dump").await?;
+    let mut env = load(server, release, "database.dump").await?;
+    // The recorded events stay parked until a test retries them.
+    env.set("quarantine.auto_retry", "false");
     let name = env.name();
     let is_behind = "select (pg_current_wal_lsn() <= greatest(
         (select max(greatest(commit_lsn, command_lsn)) from postrider.quarantine),
@@ -119,8 +122,7 @@ async fn complete_stored_work(env: &TestEnv) -> Result<()> {
     )
     .await?;
     wait_states(env, "delivered delivered delivered delivered discarded parked").await?;
-    env.execute("set role postrider_consumer; select postrider.inbox_complete('worker', 'processing', 1)")
-        .await?;
+    env.execute("set role CONSUMER_ROLE; select postrider.inbox_complete('worker', 'processing', 1)").await?;
     for (id, content, verdict) in [
         ("completed", "body", "duplicate"),
         ("completed", "changed", "mismatch"),
@@ -222,7 +224,8 @@ async fn pending_polled_events_and_an_open_gap_survive_an_upgrade() -> Result<()
     for release in releases_with("polling.dump")? {
         for upgrade_first in upgrade_orders(&release).iter().copied() {
             println!("{}, upgraded first: {upgrade_first}", release.display());
-            let env = load(&server, &release, "polling.dump").await?;
+            let mut env = load(&server, &release, "polling.dump").await?;
+            env.set("recover.auto", "false");
             if !is_supported(&release) {
                 expect_refusal(&env).await?;
             }
@@ -393,7 +396,7 @@ async fn functions_are_replaced_unless_the_schema_is_newer() -> Result<()> {
 #[tokio::test]
 async fn a_grant_without_effect_is_reported() -> Result<()> {
     let env = TestEnv::new("grants").await?;
-    env.execute("revoke delete on postrider.command from postrider_relay").await?;
+    env.execute("revoke delete on postrider.command from RELAY_ROLE").await?;
     let (_, error) = expect(&env.program, "init", 1).await?;
     ensure!(
         error.contains("privileges on postrider.command") && error.contains("run it as postgres"),

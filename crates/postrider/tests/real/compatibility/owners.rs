@@ -25,7 +25,7 @@ async fn start() -> Result<Postgres> {
 }
 
 async fn install(server: &Postgres, dump: &str) -> Result<TestEnv> {
-    let env = TestEnv::uninitialized_on(server, "owners").await?;
+    let env = TestEnv::sharing_roles_on(server, "owners").await?;
     let name = env.name();
     let dump = dumps::read(&Path::new(RELEASES).join(dump), name)?;
     env.execute(&format!(

@@ -77,7 +77,8 @@ pub(super) async fn run_polling(env: &TestEnv, can_schedule: bool) -> Result<Int
 async fn use_relay(env: &TestEnv, interface: &mut Interface) -> Result<()> {
     let exchange = env.scope.named("unbound");
     env.queue.bind(&exchange, "nothing").await?;
-    let mut relay = env.admin.clone().set("retry.attempts", "1").run()?;
+    let manual = env.admin.clone().set("quarantine.auto_retry", "false");
+    let mut relay = manual.clone().set("retry.attempts", "1").run()?;
     relay.wait_ready(LIMIT).await?;
     let admin = env.admin.clone().set("http.listen", relay.http_address().await?);
     if interface.0.contains("command postrider tail") {
@@ -120,8 +121,7 @@ async fn use_relay(env: &TestEnv, interface: &mut Interface) -> Result<()> {
     relay.terminate(LIMIT).await?;
 
     // With many attempts left, an unroutable row stays released.
-    let mut relay =
-        env.admin.clone().set("retry.attempts", "100").set("limits.drain_timeout_ms", "100").run()?;
+    let mut relay = manual.set("retry.attempts", "100").set("limits.drain_timeout_ms", "100").run()?;
     relay.wait_ready(LIMIT).await?;
     let release = async || {
         admin.expect(&["quarantine", "retry", "--aggregate", "order/released", "--no-wait"]).await?;

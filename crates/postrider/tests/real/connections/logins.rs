@@ -7,10 +7,10 @@ use crate::support::{LIMIT, RelayProcess, TestEnv, expect, expect_fatal_error};
 
 const PASSWORD: &str = "relay-secret";
 
-/// Switches the relay to a new role that this test may alter. `postrider_relay` is shared by all tests.
+/// Switches the relay to a new role with these attributes.
 async fn use_new_role(env: &mut TestEnv, attributes: &str) -> Result<String> {
     let role = env.scope.named("role");
-    env.execute(&format!("create role {role} {attributes} in role postrider_relay")).await?;
+    env.execute(&format!("create role {role} {attributes} in role RELAY_ROLE")).await?;
     let url = env.scope.postgres_url(&role, PASSWORD);
     env.program = env.program.clone().set("postgres.url", url);
     Ok(role)
@@ -83,8 +83,6 @@ async fn missing_database_is_fatal() -> Result<()> {
     // Slot names are unique per server, so the name must be freed for the new database.
     env.execute(&format!("select pg_drop_replication_slot('{}')", env.name())).await?;
     env.apply_fix(&error.fixes[0]).await?;
-    // The tests' databases share the relay's login.
-    env.execute(&format!("alter database {name} set postrider.shared_roles = on")).await?;
     expect(&admin, "init", 0).await?;
     // The role has no privileges in the new database yet, which is a second fatal error.
     let denied = expect_fatal_error(&program, &["SQLSTATE 42501"]).await?;

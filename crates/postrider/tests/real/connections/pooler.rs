@@ -76,7 +76,7 @@ mod extended {
         // PgBouncer rejects the `options` startup parameter by default, and silently drops it when told to ignore
         // it.
         for ignored in ["extra_float_digits", "extra_float_digits, options"] {
-            let pooler = Pooler::start(port, "postrider_relay", "relay-secret", ignored).await?;
+            let pooler = Pooler::start(port, env.scope.roles().relay(), "relay-secret", ignored).await?;
             let url = env.relay_url().replace(&format!(":{port}/"), &format!(":{}/", pooler.port()));
             let program = env.program.clone().set("postgres.url", url);
             let phrases = [

@@ -83,7 +83,6 @@ impl Sessions {
             // The relay's role does not exist until after `init`.
             if !target.contains("relay in ") || self.relay_exists().await? {
                 self.env.execute(&format!("alter {target} reset all")).await?;
-                self.env.execute(&format!("alter {target} set postrider.shared_roles = on")).await?;
                 for (name, value) in settings {
                     self.env.execute(&format!("alter {target} set {name} = '{value}'")).await?;
                 }
@@ -146,8 +145,7 @@ async fn check_settings(level: Level, settings: &[(&str, &str)]) -> Result<()> {
     sessions.apply(&[]).await?;
     sessions.env.grant().await?;
     let relay = &sessions.roles[0];
-    let create =
-        format!("create role {relay} login replication password '{PASSWORD}' in role postrider_relay");
+    let create = format!("create role {relay} login replication password '{PASSWORD}' in role RELAY_ROLE");
     sessions.env.execute(&create).await?;
     let baseline = sessions.deliver(1).await?;
 

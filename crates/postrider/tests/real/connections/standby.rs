@@ -56,10 +56,9 @@ async fn a_standby_that_lacks_a_privilege_is_ready_once_the_printed_fix_is_appli
         let scope = Scope::shared("weak standby").await?;
         let mut env = TestEnv::connect(testenv::TestEnv::with_source(scope, BINARY, source).await?).await?;
         let role = env.scope.named("role");
-        env.execute(&format!("create role {role} login password 'relay-secret' in role postrider_relay"))
-            .await?;
+        env.execute(&format!("create role {role} login password 'relay-secret' in role RELAY_ROLE")).await?;
         if let Some(privilege) = revoked {
-            env.execute(&format!("revoke {privilege} from postrider_relay")).await?;
+            env.execute(&format!("revoke {privilege} from RELAY_ROLE")).await?;
         }
         env.program = env.admin.clone();
         let mut active = env.start_relay().await?;

@@ -29,8 +29,7 @@ impl Site {
         })
         .await?;
         let scope = Scope::create(with_shared_broker(&server).await?, "waiting").await?;
-        let mut env = TestEnv::connect(testenv::TestEnv::with_source(scope, BINARY, source).await?).await?;
-        env.set("postgres.report_every_ms", "1000");
+        let env = TestEnv::connect(testenv::TestEnv::with_source(scope, BINARY, source).await?).await?;
         Ok(Self { env, server })
     }
 
@@ -118,7 +117,7 @@ mod extended {
         let lock = "select pg_advisory_lock(hashtextextended('postrider recover ' || slot, 0)), pg_drop_replication_slot(slot)
             from postrider.relay";
         site.env.execute(lock).await?;
-        let program = site.observed(site.server.port()).set("recover.auto", "true");
+        let program = site.observed(site.server.port());
         let mut relay = start_waiting(&program, "standby").await?;
         site.expect_few_logins(2).await?;
         site.env.execute("select pg_advisory_unlock_all()").await?;

@@ -23,10 +23,9 @@ async fn check_as_operator(source: Source) -> Result<()> {
     let scope = TestEnv::scope_with_schema("doctor operator").await?;
     let env = TestEnv::connect(testenv::TestEnv::with_source(scope, BINARY, source).await?).await?;
     let (role, password) = (env.scope.named("operator"), testenv::postgres::fast_password("secret"));
-    env.execute(&format!("create role {role} login password '{password}' in role postrider_operator"))
-        .await?;
+    env.execute(&format!("create role {role} login password '{password}' in role OPERATOR_ROLE")).await?;
     let operator = env.admin.clone().set("postgres.url", env.scope.postgres_url(&role, "secret"));
-    let operator = operator.set("recover.auto", "true").set("prune.older_than", "7d");
+    let operator = operator.set("prune.older_than", "7d");
 
     let (report, _) = expect(&operator, "doctor", 0).await?;
     ensure!(report.contains("PR-142") && report.contains("the relay's login was not checked"), "{report}");

@@ -96,9 +96,9 @@ const CASES: [Case; 34] = [
         ],
         &[],
     ),
-    case("PR-012", &["revoke update on postrider.quarantine from postrider_relay"], &[]),
+    case("PR-012", &["revoke update on postrider.quarantine from RELAY_ROLE"], &[]),
     case("PR-012", &["alter table postrider.quarantine enable row level security"], &[]),
-    case("PR-013", &["revoke delete on postrider.command from postrider_relay"], &[]),
+    case("PR-013", &["revoke delete on postrider.command from RELAY_ROLE"], &[]),
     // An unreachable management API is a separate finding.
     Case::with_manual_fix("PR-072", &[], &["set rabbitmq.management_url = http://127.0.0.1:1"]),
     case("PR-046", &["restore", "set postgres.url = {url}"], &[]),
@@ -113,7 +113,7 @@ mod extended {
         let port = env.scope.addresses().postgres_port;
         let (name, role) = (env.name().to_owned(), env.scope.named("role"));
         env.execute(&format!(
-            "create role {role} login replication password '{PASSWORD}' in role postrider_relay"
+            "create role {role} login replication password '{PASSWORD}' in role RELAY_ROLE"
         ))
         .await?;
         let url = env.scope.postgres_url(&role, PASSWORD);

@@ -15,9 +15,11 @@ const TABLES: &str = "
     create schema attic;
     create table attic.events (like shop.events)";
 
-/// Sets up a relay with a role of its own, because role attributes apply to the whole server.
+/// Sets up a relay whose login lacks the privileges for the optional features.
 async fn set_up(source: Source) -> Result<Doctor> {
     let mut env = TestEnv::uninitialized(Scope::shared("doctor features").await?).await?;
+    // Each test turns on the one feature whose privileges it examines.
+    env.set("recover.auto", "false");
     env.execute(TABLES).await?;
     env.set("outbox.table", "shop.events");
     env.set("outbox.aggregate_id", "payload->>note");
@@ -26,7 +28,7 @@ async fn set_up(source: Source) -> Result<Doctor> {
     env.grant().await?;
     let (database, role) = (env.name(), env.scope.named("role"));
     env.execute(&format!(
-        "create role {role} login replication password '{PASSWORD}' in role postrider_relay;
+        "create role {role} login replication password '{PASSWORD}' in role RELAY_ROLE;
          revoke temporary on database {database} from public"
     ))
     .await?;
@@ -69,7 +71,7 @@ async fn automatic_recovery_works_after_the_printed_fix() -> Result<()> {
             ),
             Source::Polling => ("captured", "alter table shop.events disable trigger user", "postrider init"),
         };
-        doctor.step(&format!("revoke insert on postrider.{copies} from postrider_relay")).await?;
+        doctor.step(&format!("revoke insert on postrider.{copies} from RELAY_ROLE")).await?;
         let found = fix_features(&mut doctor).await?;
         for part in ["recover.auto cannot work", "schema shop", "row-level security on shop.events", copies] {
             assert!(found.contains(part), "{part} in {found}");

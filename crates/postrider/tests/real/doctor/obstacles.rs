@@ -13,8 +13,8 @@ const FUNCTIONS: &str = "
     create function skip() returns trigger language plpgsql as $$ begin return null; end $$;
     alter table postrider.outbox add sent_at timestamptz;
     create table archive (like postrider.outbox);
-    grant insert on archive to postrider_relay;
-    grant update, delete on postrider.outbox to postrider_relay";
+    grant insert on archive to RELAY_ROLE;
+    grant update, delete on postrider.outbox to RELAY_ROLE";
 
 /// Everything that `doctor` could change.
 const STATE: &str = "select concat(
@@ -173,7 +173,7 @@ async fn a_rehearsal_opens_no_gap_in_a_new_partition() -> Result<()> {
     env.execute(&format!(
         "create table events (like postrider.outbox including defaults, sent_at timestamptz) partition by list (event_type);
          alter table events drop due_at, replica identity full;
-         grant select, update, delete on events to postrider_relay;
+         grant select, update, delete on events to RELAY_ROLE;
          alter publication {name} set table events;
          alter publication {name} set (publish_via_partition_root = true)"
     ))
@@ -206,9 +206,7 @@ mod extended {
         let mut env = TestEnv::new("locked outbox").await?;
         env.execute(FUNCTIONS).await?;
         env.write_event().await?;
-        for (key, value) in
-            [("outbox.published_at", "sent_at"), ("prune.older_than", "1d"), ("recover.auto", "true")]
-        {
+        for (key, value) in [("outbox.published_at", "sent_at"), ("prune.older_than", "1d")] {
             env.set(key, value);
         }
         env.execute("begin; lock table postrider.outbox").await?;
@@ -240,7 +238,6 @@ mod extended {
                 ("outbox.published_at", "sent_at"),
                 ("prune.older_than", "1d"),
                 ("prune.archive_table", "public.archive"),
-                ("recover.auto", "true"),
             ] {
                 env.set(key, value);
             }
@@ -252,8 +249,8 @@ mod extended {
             let env = &doctor.env;
             // The relay's own settings override these.
             env.execute(&format!(
-                "alter role postrider_relay in database {0} set default_transaction_read_only = on;
-                 alter role postrider_relay in database {0} set default_transaction_isolation = serializable",
+                "alter role RELAY_ROLE in database {0} set default_transaction_read_only = on;
+                 alter role RELAY_ROLE in database {0} set default_transaction_isolation = serializable",
                 env.name()
             ))
             .await?;
@@ -275,7 +272,7 @@ mod extended {
         let mut env = TestEnv::new("connection limit").await?;
         let role = env.scope.named("role");
         env.execute(&format!(
-            "create role {role} login replication password '{PASSWORD}' in role postrider_relay"
+            "create role {role} login replication password '{PASSWORD}' in role RELAY_ROLE"
         ))
         .await?;
         env.program = env.program.clone().set("postgres.url", env.scope.postgres_url(&role, PASSWORD));

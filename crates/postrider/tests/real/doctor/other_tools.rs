@@ -51,7 +51,7 @@ async fn an_audit_trigger_is_named_and_its_fix_works() -> Result<()> {
     env.backdate_writes().await?;
     env.execute(
         "alter table postrider.outbox add sent_at timestamptz;
-         grant update, delete on postrider.outbox to postrider_relay;
+         grant update, delete on postrider.outbox to RELAY_ROLE;
          create trigger audit after update or delete on postrider.outbox for each row execute function audit()",
     )
     .await?;
@@ -106,7 +106,7 @@ async fn the_fix_for_an_audit_trigger_includes_the_usage_of_its_schema() -> Resu
          set check_function_bodies = off;
          create or replace function public.audit() returns trigger language plpgsql as $$
            declare entry audit_log; begin insert into audit_log values (tg_op); return null; end $$;
-         grant update, delete on postrider.outbox to postrider_relay;
+         grant update, delete on postrider.outbox to RELAY_ROLE;
          create trigger audit after delete on postrider.outbox for each row execute function audit()",
     )
     .await?;
@@ -128,8 +128,8 @@ async fn daily_partitions_work_with_event_triggers_and_backups() -> Result<()> {
     let backup = env.scope.named("backup");
     env.execute(&format!(
         "{AUDIT}; create role {backup}; grant select on all tables in schema postrider to {backup};
-         grant update, delete on postrider.outbox to postrider_relay;
-         grant execute on function postrider.create_outbox_partitions, postrider.drop_outbox_partition to postrider_relay;
+         grant update, delete on postrider.outbox to RELAY_ROLE;
+         grant execute on function postrider.create_outbox_partitions, postrider.drop_outbox_partition to RELAY_ROLE;
          create event trigger audit on ddl_command_end execute function audit_ddl()"
     ))
     .await?;
@@ -161,10 +161,8 @@ async fn daily_partitions_work_with_event_triggers_and_backups() -> Result<()> {
 #[tokio::test]
 async fn a_missing_operator_is_blamed_on_the_search_path_only_for_a_type_outside_it() -> Result<()> {
     let mut env = TestEnv::new("operator").await?;
-    env.execute(
-        "create type mood as enum ('good'); grant update, delete on postrider.outbox to postrider_relay",
-    )
-    .await?;
+    env.execute("create type mood as enum ('good'); grant update, delete on postrider.outbox to RELAY_ROLE")
+        .await?;
     env.write_event().await?;
     env.set("prune.older_than", "1d");
     for (operand, is_blamed) in [("'good'::public.mood", true), ("'good'::text", false)] {
@@ -183,7 +181,7 @@ async fn a_missing_operator_is_blamed_on_the_search_path_only_for_a_type_outside
 #[tokio::test]
 async fn the_fix_for_a_missing_archive_also_creates_its_schema() -> Result<()> {
     let mut env = TestEnv::new("archive schema").await?;
-    env.execute("grant update, delete on postrider.outbox to postrider_relay").await?;
+    env.execute("grant update, delete on postrider.outbox to RELAY_ROLE").await?;
     env.set("prune.older_than", "1d");
     env.set("prune.archive_table", "archive.outbox");
     let doctor = Doctor::new(env);
@@ -280,7 +278,7 @@ mod extended {
 
         expect(&env.admin, "init --source polling", 0).await?;
         env.grant().await?;
-        env.execute("grant update, delete on postrider.outbox to postrider_relay").await?;
+        env.execute("grant update, delete on postrider.outbox to RELAY_ROLE").await?;
         env.program = env.program.clone().set("prune.older_than", "1s").set("prune.every_s", "1");
         expect(&env.program, "doctor", 0).await?;
         let mut relay = env.start_relay().await?;

@@ -24,7 +24,6 @@ impl Site {
         if source == Source::Wal {
             cluster.copy_slot(1).await?;
         }
-        cluster.env.set("postgres.report_every_ms", "1000");
         let address = Link::start(cluster.nodes[0].port(), Protocol::Postgres)?;
         Ok(Self { cluster, address })
     }

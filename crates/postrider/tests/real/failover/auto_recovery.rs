@@ -7,16 +7,9 @@ use super::cluster::{Cluster, FIRST_SEGMENT};
 
 const RECOVERIES: &str = "postrider_recoveries_total";
 
-async fn single(test: &str, options: PostgresOptions) -> Result<Cluster> {
-    let mut cluster = Cluster::single(test, options).await?;
-    cluster.env.use_defaults();
-    Ok(cluster)
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn one_of_two_relays_recovers_from_a_promotion_without_a_slot() -> Result<()> {
     let mut cluster = Cluster::with_standby("no_slot", PostgresOptions::default()).await?;
-    cluster.env.use_defaults();
     let first = cluster.start_relay().await?;
     let mut second = cluster.program().run()?;
     second.wait_reason("standby", LIMIT).await?;
@@ -37,7 +30,7 @@ async fn one_of_two_relays_recovers_from_a_promotion_without_a_slot() -> Result<
 #[tokio::test(flavor = "multi_thread")]
 async fn the_recovery_of_an_invalidated_slot_survives_a_kill() -> Result<()> {
     let options = PostgresOptions { max_slot_wal_keep_size_mb: Some(1), ..PostgresOptions::default() };
-    let cluster = single("invalidated", options).await?;
+    let cluster = Cluster::single("invalidated", options).await?;
     cluster.set(0, "wal_keep_size", "0")?;
     for _ in 0..3 {
         cluster.write().await?;
@@ -61,15 +54,15 @@ async fn a_copied_slot_whose_wal_the_standby_never_had_counts_as_lost() -> Resul
     std::fs::remove_file(cluster.nodes[1].data_folder().join(FIRST_SEGMENT))?;
     cluster.write().await?;
     cluster.fail_over(1, Stop::Immediate).await?;
-    let output = cluster.program().output(&["run"]).await?;
+    let output = cluster.program().set("recover.auto", "false").output(&["run"]).await?;
     assert!(output.code == Some(1) && output.stderr.contains("postrider recover"), "{output}");
-    cluster.deliver(&cluster.program().set("recover.auto", "true").run()?).await?;
+    cluster.deliver(&cluster.program().run()?).await?;
     cluster.verify_recovered().await.map(drop)
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_gap_that_opens_while_streaming_is_repaired() -> Result<()> {
-    let cluster = single("gap", PostgresOptions::default()).await?;
+    let cluster = Cluster::single("gap", PostgresOptions::default()).await?;
     let relay = cluster.start_relay().await?;
     cluster.deliver(&relay).await?;
     let publication = cluster.env.name();
@@ -90,7 +83,7 @@ async fn a_gap_that_opens_while_streaming_is_repaired() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_grant_that_only_init_can_restore_does_not_prevent_a_recovery() -> Result<()> {
-    let cluster = single("revoked", PostgresOptions::default()).await?;
+    let cluster = Cluster::single("revoked", PostgresOptions::default()).await?;
     cluster.execute("revoke delete on postrider.outbox from postrider_writer").await?;
     cluster.write().await?;
     cluster.execute("select pg_drop_replication_slot(slot) from postrider.relay").await?;
@@ -100,7 +93,7 @@ async fn a_grant_that_only_init_can_restore_does_not_prevent_a_recovery() -> Res
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_missing_privilege_leaves_the_gap_open_until_it_is_granted() -> Result<()> {
-    let cluster = single("no_privilege", PostgresOptions::default()).await?;
+    let cluster = Cluster::single("no_privilege", PostgresOptions::default()).await?;
     cluster.execute("revoke select on postrider.outbox from postrider_relay").await?;
     cluster.write().await?;
     cluster
@@ -117,7 +110,7 @@ async fn a_missing_privilege_leaves_the_gap_open_until_it_is_granted() -> Result
 
 #[tokio::test(flavor = "multi_thread")]
 async fn no_slot_is_created_for_a_copied_or_unrecorded_database() -> Result<()> {
-    let cluster = single("not_ours", PostgresOptions::default()).await?;
+    let cluster = Cluster::single("not_ours", PostgresOptions::default()).await?;
     cluster.write().await?;
     cluster.admin().expect(&["slot", "drop", "--yes"]).await?;
     for change in ["update postrider.relay set system_identifier = '1'", "delete from postrider.relay"] {

@@ -64,7 +64,8 @@ mod extended {
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_replicated_position_skips_no_event() -> Result<()> {
-        let cluster = moved("green_wal", Source::Wal).await?;
+        let mut cluster = moved("green_wal", Source::Wal).await?;
+        cluster.env.set("recover.auto", "false");
         let ids = write_on_green(&cluster).await?;
         cluster.expect_finding("PR-033", "was copied from another server").await?;
         expect(&cluster.admin(), "prune --older-than 0s", 1).await?;

@@ -126,7 +126,6 @@ async fn doctor_fails_while_a_relay_would_wait_for_the_snapshot() -> Result<()> 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_internal_error_that_passes_loses_no_event() -> Result<()> {
     let mut cluster = Cluster::single("passing_error", PostgresOptions::default()).await?;
-    cluster.env.use_defaults();
     cluster.env.set("postgres.streaming", "false");
     cluster.set(0, "logical_decoding_work_mem", "64kB")?;
     let mut relay = cluster.start_relay().await?;
@@ -263,7 +262,6 @@ mod extended {
     async fn a_copy_that_has_inherited_the_synced_flag_is_not_proven() -> Result<()> {
         let mut cluster = Cluster::with_standby("inherited_flag", PostgresOptions::version(18)?).await?;
         cluster.execute(DENY_PEEK).await?;
-        cluster.env.use_defaults();
         let relay = cluster.start_relay().await?;
         cluster.synchronize_slot(1, &relay).await?;
         cluster.fail_over(1, Stop::Fast).await?;

@@ -68,7 +68,8 @@ async fn write_while_the_decoder_waits(cluster: &Cluster) -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_gap_covers_everything_until_the_snapshot_is_complete() -> Result<()> {
-    let cluster = promote_during_a_transaction("no_snapshot").await?;
+    let mut cluster = promote_during_a_transaction("no_snapshot").await?;
+    cluster.env.set("recover.auto", "false");
     let mut relay = cluster.program().run()?;
     write_while_the_decoder_waits(&cluster).await?;
     relay.wait_log("recorded a gap", LIMIT).await?;
@@ -107,8 +108,7 @@ async fn a_switch_to_polling_asks_for_a_recovery_first() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_automatic_recovery_sends_the_skipped_events() -> Result<()> {
-    let mut cluster = promote_during_a_transaction("snapshot_auto").await?;
-    cluster.env.use_defaults();
+    let cluster = promote_during_a_transaction("snapshot_auto").await?;
     // A relay that is killed while it waits does not leave the slot occupied.
     let mut killed = cluster.program().run()?;
     killed.wait_log("pg_prepared_xacts", LIMIT).await?;
@@ -142,9 +142,8 @@ async fn a_manual_recovery_waits_for_the_snapshot() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_promoted_slot_that_cannot_be_checked_has_a_gap_until_it_decodes() -> Result<()> {
-    let mut cluster = promote_during_a_transaction("snapshot_denied").await?;
+    let cluster = promote_during_a_transaction("snapshot_denied").await?;
     cluster.execute(DENY_PEEK).await?;
-    cluster.env.use_defaults();
     let relay = cluster.program().run()?;
     relay.wait_log("pg_prepared_xacts", LIMIT).await?;
     write_while_the_decoder_waits(&cluster).await?;
@@ -157,6 +156,7 @@ async fn a_promoted_slot_that_cannot_be_checked_has_a_gap_until_it_decodes() -> 
 #[tokio::test(flavor = "multi_thread")]
 async fn deleted_snapshots_cause_one_gap_without_a_promotion() -> Result<()> {
     let mut cluster = Cluster::single("snapshot_deleted", PostgresOptions::default()).await?;
+    cluster.env.set("recover.auto", "false");
     let mut relay = advance_during_a_transaction(&mut cluster).await?;
     cluster.kill_relay(&mut relay).await?;
     for file in std::fs::read_dir(cluster.nodes[0].data_folder().join("pg_logical/snapshots"))? {
@@ -190,9 +190,8 @@ mod extended {
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_failover_slot_that_was_copied_by_hand_is_checked() -> Result<()> {
-        let mut cluster = promote_with("snapshot_failover", PostgresOptions::version(18)?).await?;
+        let cluster = promote_with("snapshot_failover", PostgresOptions::version(18)?).await?;
         cluster.set(1, "synchronized_standby_slots", "node0")?;
-        cluster.env.use_defaults();
         let relay = cluster.program().run()?;
         relay.wait_log("pg_prepared_xacts", LIMIT).await?;
         write_while_the_decoder_waits(&cluster).await?;

@@ -50,6 +50,7 @@ async fn a_restarted_relay_verifies_the_slot_against_its_checkpoint() -> Result<
 #[tokio::test(flavor = "multi_thread")]
 async fn a_slot_that_skips_events_before_the_switch_point_is_kept_with_a_gap() -> Result<()> {
     let mut cluster = with_copied_slot("skipping").await?;
+    cluster.env.set("recover.auto", "false");
     cluster.write().await?;
     cluster.advance_copy(1, cluster.wal_end().await?).await?;
     cluster.fail_over(1, Stop::Immediate).await?;

@@ -19,7 +19,7 @@ async fn events_of_a_primary_with_a_low_wal_level_are_recovered_after_switching_
     cluster.start_as_standby(0).await?;
     cluster.write().await?;
     cluster.fail_over(0, Stop::Fast).await?;
-    let relay = cluster.program().set("recover.auto", "true").run()?;
+    let relay = cluster.program().run()?;
     relay.wait_log("recovering automatically", LIMIT).await?;
     cluster.deliver(&relay).await?;
     assert!(!relay.log_text().contains("skips no event"), "{}", relay.log_text());
@@ -39,7 +39,7 @@ async fn the_relay_doctor_and_recover_name_the_way_past_an_internal_error() -> R
     cluster.write().await?;
     cluster.execute(&set_output("'enum_out'::regproc")).await?;
 
-    let mut relay = cluster.program().set("recover.auto", "true").run()?;
+    let mut relay = cluster.program().run()?;
     relay.wait_log(DROP, LIMIT).await?;
     cluster.kill_relay(&mut relay).await?;
     let admin = cluster.admin();

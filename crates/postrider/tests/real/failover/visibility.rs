@@ -62,7 +62,6 @@ impl Fixture {
         env.set("http.stalled_after_ms", "300");
         env.set("limits.drain_timeout_ms", "2000");
         env.set("outbox.message_prefix", "outbox");
-        env.use_defaults();
         let seconds = WAL_SENDER_TIMEOUT.as_secs();
         env.execute(&format!("alter role postrider_relay set wal_sender_timeout = '{seconds}s'")).await?;
         env.execute("create table orders (name text)").await?;

@@ -43,7 +43,8 @@ async fn a_recovery_skips_the_events_that_are_stored_or_decided() -> Result<()> 
 }
 
 async fn recover_stored(source: Source) -> Result<()> {
-    let env = unrouted("decisions", source).await?;
+    let mut env = unrouted("decisions", source).await?;
+    env.set("quarantine.auto_retry", "false");
     let operator = operator(&env).await?;
     let mut relay = env.start_relay().await?;
     // The application's clock is ahead of the database's.
@@ -91,7 +92,7 @@ async fn a_discard_survives_the_loss_of_its_request() -> Result<()> {
 
 /// Loses the slot, and then recovers automatically or switches to polling.
 async fn lose_discard(next_source: Source) -> Result<()> {
-    let mut env = unrouted("lost discard", Source::Wal).await?;
+    let env = unrouted("lost discard", Source::Wal).await?;
     let mut relay = env.start_relay().await?;
     let by_id = emit(&env, "1", "placed", "").await?;
     emit(&env, "2", "placed", "").await?;
@@ -103,12 +104,9 @@ async fn lose_discard(next_source: Source) -> Result<()> {
     env.queue.bind(env.name(), "#").await?;
     lose_source(&env, Source::Wal).await?;
     let missed = emit(&env, "2", "paid", "").await?;
-    match next_source {
-        Source::Wal => env.set("recover.auto", "true"),
-        Source::Polling => {
-            expect(&env.admin, "init --source polling", 0).await?;
-            env.grant().await?;
-        }
+    if next_source == Source::Polling {
+        expect(&env.admin, "init --source polling", 0).await?;
+        env.grant().await?;
     }
     let mut relay = env.start_relay().await?;
     assert_eq!(env.next_message().await?.message_id(), missed);
@@ -120,7 +118,8 @@ async fn lose_discard(next_source: Source) -> Result<()> {
 #[tokio::test]
 async fn a_decision_is_kept_for_as_long_as_its_outbox_row() -> Result<()> {
     // A polling relay may prune at once, whereas a slot's restart position advances slowly.
-    let env = unrouted("old decisions", Source::Polling).await?;
+    let mut env = unrouted("old decisions", Source::Polling).await?;
+    env.set("quarantine.auto_retry", "false");
     let mut relay = env.start_relay().await?;
     for order in ["kept", "gone"] {
         emit(&env, order, "placed", "").await?;
@@ -157,7 +156,8 @@ async fn a_decision_is_kept_for_as_long_as_its_outbox_row() -> Result<()> {
 
 #[tokio::test]
 async fn an_event_that_is_both_recovered_and_streamed_is_stored_once() -> Result<()> {
-    let env = unrouted("stored once", Source::Wal).await?;
+    let mut env = unrouted("stored once", Source::Wal).await?;
+    env.set("quarantine.auto_retry", "false");
     let name = env.name();
     env.execute(&format!("alter publication {name} drop table postrider.outbox")).await?;
     env.execute(&format!("alter publication {name} add table postrider.outbox")).await?;
@@ -220,7 +220,8 @@ async fn the_same_id_in_another_table_is_another_event() -> Result<()> {
 
 #[tokio::test]
 async fn a_replay_sends_a_discarded_event_only_once_it_has_been_named() -> Result<()> {
-    let env = unrouted("replay discarded", Source::selected()).await?;
+    let mut env = unrouted("replay discarded", Source::selected()).await?;
+    env.set("quarantine.auto_retry", "false");
     let operator = operator(&env).await?;
     let mut relay = env.start_relay().await?;
     let id = emit(&env, "1", "placed", "").await?;
@@ -257,6 +258,7 @@ async fn a_replay_sends_a_discarded_event_only_once_it_has_been_named() -> Resul
 #[tokio::test]
 async fn a_replay_leaves_out_only_the_discarded_route_of_an_event() -> Result<()> {
     let mut env = unrouted("replay one route", Source::selected()).await?;
+    env.set("quarantine.auto_retry", "false");
     let file = tempfile::NamedTempFile::new()?.into_temp_path();
     let routes =
         "[[route]]\nrabbitmq.routing_key = 'order.second'\n[[route]]\nrabbitmq.routing_key = 'third'";

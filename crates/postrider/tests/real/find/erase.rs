@@ -27,9 +27,9 @@ async fn erasing_leaves_no_trace_of_an_aggregate_and_keeps_the_others() -> Resul
     env.execute("create table archive as table postrider.outbox").await?;
     // A missing privilege leaves every row in place, as the counts below show.
     for (privileges, object) in [
-        ("grant select on archive to postrider_operator", "public.archive"),
+        ("grant select on archive to OPERATOR_ROLE", "public.archive"),
         (
-            "grant delete on archive to postrider_operator; revoke execute on function postrider.erase from postrider_operator",
+            "grant delete on archive to OPERATOR_ROLE; revoke execute on function postrider.erase from OPERATOR_ROLE",
             "function erase",
         ),
     ] {
@@ -37,7 +37,7 @@ async fn erasing_leaves_no_trace_of_an_aggregate_and_keeps_the_others() -> Resul
         let (_, error) = expect(&operator, "erase --aggregate order/ada --yes", 1).await?;
         assert!(error.contains(object), "{error}");
     }
-    env.execute("grant execute on function postrider.erase to postrider_operator").await?;
+    env.execute("grant execute on function postrider.erase to OPERATOR_ROLE").await?;
 
     let (printed, _) = expect(&operator, "erase --aggregate order/ada", 2).await?;
     assert!(printed.contains("postrider.quarantine: would erase 3 rows"), "{printed}");

@@ -35,6 +35,7 @@ async fn common_faults_are_diagnosed_with_one_command_and_resolved_without_sql()
     )
     .await?;
     let mut env = TestEnv::connect(testenv::TestEnv::new(scope, BINARY).await?).await?;
+    env.set("quarantine.auto_retry", "false");
     env.set("rabbitmq.management_url", &broker.management_url().context("the plugin is enabled")?);
     env.set("retry.attempts", "1");
     env.set("retry.max_ms", "500");

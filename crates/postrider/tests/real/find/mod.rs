@@ -23,8 +23,7 @@ use crate::support::{LIMIT, MARKER, TestEnv, expect};
 /// Creates a login role that is only a member of `postrider_operator`, and configures the binary to use it.
 async fn operator(env: &TestEnv) -> Result<Program> {
     let (role, password) = (env.scope.named("operator"), testenv::postgres::fast_password("relay-secret"));
-    env.execute(&format!("create role {role} login password '{password}' in role postrider_operator"))
-        .await?;
+    env.execute(&format!("create role {role} login password '{password}' in role OPERATOR_ROLE")).await?;
     Ok(env.admin.clone().set("postgres.url", env.scope.postgres_url(&role, "relay-secret")))
 }
 

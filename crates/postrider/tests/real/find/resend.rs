@@ -100,6 +100,7 @@ async fn a_replay_that_the_relay_may_not_publish_prints_a_fix_that_works() -> Re
 #[tokio::test]
 async fn remapping_rebuilds_whole_aggregates_from_the_outbox_or_the_stored_row() -> Result<()> {
     let mut env = TestEnv::new("remap").await?;
+    env.set("quarantine.auto_retry", "false");
     env.set("retry.attempts", "1");
     env.set("rabbitmq.routing_key", "typo.{event_type}");
     env.queue.unbind(env.name(), "#").await?;

@@ -72,11 +72,12 @@ async fn rows_that_the_relay_may_have_missed_are_never_delivered() -> Result<()>
         ("outbox.payload", "body"),
         ("outbox.only", "live=true"),
     ];
-    let env = TestEnv::with_tables("find gaps", TABLE, &settings).await?;
+    let mut env = TestEnv::with_tables("find gaps", TABLE, &settings).await?;
+    env.set("recover.auto", "false");
     let operator = operator(&env).await?;
     let (_, stderr) = expect(&operator, "find --all", 1).await?;
     assert!(stderr.contains("grant select on public.events"), "{stderr}");
-    env.execute("grant select on events to postrider_operator").await?;
+    env.execute("grant select on events to OPERATOR_ROLE").await?;
     let mut relay = env.start_relay().await?;
     env.execute("insert into events (live, body) values (true, '{\"order\": 1}'), (false, '{\"order\": 1}')")
         .await?;

@@ -79,10 +79,11 @@ async fn lost_events_are_found_and_the_printed_replay_repairs_them() -> Result<(
 }
 
 async fn lose_events(source: Source) -> Result<()> {
-    let env = TestEnv::connect(
+    let mut env = TestEnv::connect(
         testenv::TestEnv::with_source(Scope::shared("verify").await?, BINARY, source).await?,
     )
     .await?;
+    env.set("recover.auto", "false");
     let (operator, consumer) = (operator(&env).await?, Scope::shared("verify inbox").await?);
     let inbox = inbox(&env, &consumer).await?;
     let operator = operator
@@ -241,7 +242,7 @@ async fn an_own_table_is_compared_by_the_ids_of_the_matching_route() -> Result<(
     env.set("config", file.to_str().context("name the file")?);
     let operator = operator(&env).await?;
     let inbox = inbox(&env, &env.scope).await?;
-    env.execute("grant select on events to postrider_operator").await?;
+    env.execute("grant select on events to OPERATOR_ROLE").await?;
     env.execute("insert into events (live) values (true), (false), (true)").await?;
     let mut relay = env.start_relay().await?;
     env.wait_acknowledged().await?;

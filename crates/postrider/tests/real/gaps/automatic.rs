@@ -8,11 +8,9 @@ use crate::support::{BINARY, LIMIT, TestEnv, expect};
 const MAY_BE_LOST: &str = "has a gap in which events may be lost";
 const DROP_SLOT: &str = "slot drop --yes";
 
-async fn with_defaults(test: &str, source: Source) -> Result<TestEnv> {
+async fn with_source(test: &str, source: Source) -> Result<TestEnv> {
     let scope = TestEnv::scope_with_schema(test).await?;
-    let mut env = TestEnv::connect(testenv::TestEnv::with_source(scope, BINARY, source).await?).await?;
-    env.use_defaults();
-    Ok(env)
+    TestEnv::connect(testenv::TestEnv::with_source(scope, BINARY, source).await?).await
 }
 
 fn emit(event_type: &str) -> String {
@@ -63,7 +61,7 @@ impl TestEnv {
 #[tokio::test]
 async fn a_running_relay_sends_a_missed_event_before_the_next_one() -> Result<()> {
     for source in [Source::Wal, Source::Polling] {
-        let mut env = with_defaults("gap in order", source).await?;
+        let mut env = with_source("gap in order", source).await?;
         // No periodic check finds the gap in time.
         env.set("postgres.report_every_ms", "30000");
         let mut relay = env.start_relay().await?;
@@ -87,7 +85,7 @@ async fn a_running_relay_sends_a_missed_event_before_the_next_one() -> Result<()
 
 #[tokio::test]
 async fn an_open_transaction_keeps_a_gap_open_but_does_not_stop_delivery() -> Result<()> {
-    let env = with_defaults("gap with a writer", Source::Wal).await?;
+    let env = with_source("gap with a writer", Source::Wal).await?;
     let mut relay = env.start_relay().await?;
     let ([hide, show], writer) = (hide_and_show(&env, Source::Wal), env.sql().await?);
     writer.batch_execute(&format!("begin; {}", emit("slow"))).await?;
@@ -108,7 +106,7 @@ async fn a_gap_whose_rows_were_deleted_stays_open_until_it_is_dismissed() -> Res
         (Source::Wal, "truncate postrider.outbox"),
         (Source::Polling, "delete from postrider.outbox"),
     ] {
-        let env = with_defaults("lost rows", source).await?;
+        let env = with_source("lost rows", source).await?;
         env.start_relay().await?.expect_drain().await?;
         let [hide, show] = hide_and_show(&env, source);
         if source == Source::Wal {
@@ -138,7 +136,7 @@ async fn a_gap_whose_rows_were_deleted_stays_open_until_it_is_dismissed() -> Res
 
 #[tokio::test]
 async fn a_lost_slot_is_never_repaired_for_logical_messages() -> Result<()> {
-    let mut env = with_defaults("lost messages", Source::Wal).await?;
+    let mut env = with_source("lost messages", Source::Wal).await?;
     env.set("outbox.message_prefix", "outbox");
     expect(&env.admin, DROP_SLOT, 0).await?;
     let mut relay = env.start_relay().await?;
@@ -149,7 +147,7 @@ async fn a_lost_slot_is_never_repaired_for_logical_messages() -> Result<()> {
 
 #[tokio::test]
 async fn an_upgrade_does_not_excuse_the_rows_that_were_deleted_in_an_open_gap() -> Result<()> {
-    let env = with_defaults("gap at upgrade", Source::Wal).await?;
+    let env = with_source("gap at upgrade", Source::Wal).await?;
     env.start_relay().await?.expect_drain().await?;
     expect(&env.admin, DROP_SLOT, 0).await?;
     env.execute_and_report(&format!("{}; delete from postrider.outbox", emit("lost"))).await?;
@@ -163,7 +161,7 @@ async fn an_upgrade_does_not_excuse_the_rows_that_were_deleted_in_an_open_gap() 
 
 #[tokio::test]
 async fn rows_that_prune_or_erase_has_deleted_keep_no_gap_open() -> Result<()> {
-    let env = with_defaults("known deletions", Source::Wal).await?;
+    let env = with_source("known deletions", Source::Wal).await?;
     let mut relay = env.start_relay().await?;
     env.wait_message(&env.write_event().await?).await?;
     env.prune_until("postrider.outbox", &[]).await?;
@@ -188,8 +186,7 @@ async fn rows_that_prune_or_erase_has_deleted_keep_no_gap_open() -> Result<()> {
 #[tokio::test]
 async fn a_crash_does_not_hide_that_the_application_deletes_its_rows() -> Result<()> {
     let mut server = Postgres::start(PostgresOptions::default()).await?;
-    let mut env = TestEnv::on_server(&server, "deleting").await?;
-    env.use_defaults();
+    let env = TestEnv::on_server(&server, "deleting").await?;
     let write_and_delete = format!("{}; delete from postrider.outbox", emit("placed"));
     let mut relay = env.start_relay().await?;
     env.execute_and_report(&write_and_delete).await?;

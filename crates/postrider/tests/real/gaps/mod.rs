@@ -11,7 +11,7 @@ mod versioned;
 use anyhow::{Context as _, Result, ensure};
 use serde_json::Value;
 
-use crate::support::{TestEnv, expect};
+use crate::support::{RelayProcess, TestEnv, expect};
 
 const PRUNE: &str = "prune --older-than 0s --yes";
 
@@ -55,9 +55,10 @@ impl TestEnv {
         Ok(rows.iter().map(|row| row.get(0)).collect())
     }
 
-    /// Lets a relay pass everything that is committed, and prunes.
+    /// Lets a relay pass everything that is committed, and prunes. Gaps stay open.
     async fn catch_up_and_prune(&self) -> Result<()> {
-        let mut relay = self.start_relay().await?;
+        let mut relay = RelayProcess::start(&self.program.clone().set("recover.auto", "false"))?;
+        relay.wait_ready(testenv::LIMIT).await?;
         self.wait_acknowledged().await?;
         expect(&self.admin, PRUNE, 0).await?;
         relay.expect_drain().await

@@ -9,7 +9,8 @@ use crate::support::{LIMIT, RelayProcess, TestEnv, expect, wait_fatal_error};
 
 #[tokio::test]
 async fn a_gap_is_reported_everywhere_until_it_is_dismissed() -> Result<()> {
-    let env = with_outbox("reported", PLAIN).await?;
+    let mut env = with_outbox("reported", PLAIN).await?;
+    env.set("recover.auto", "false");
     let mut relay = env.start_relay().await?;
     env.execute(HIDE_ONE).await?;
     let message = "has a gap (the publication of public.o was changed)";
@@ -32,7 +33,8 @@ async fn a_gap_is_reported_everywhere_until_it_is_dismissed() -> Result<()> {
 
 #[tokio::test]
 async fn a_relay_that_becomes_a_standby_stops_reporting_the_gap() -> Result<()> {
-    let env = with_outbox("former active", PLAIN).await?;
+    let mut env = with_outbox("former active", PLAIN).await?;
+    env.set("recover.auto", "false");
     let mut first = env.start_relay().await?;
     env.execute(HIDE_ONE).await?;
     first.wait_metric("postrider_gaps", &[], 1.0).await?;
@@ -43,7 +45,7 @@ async fn a_relay_that_becomes_a_standby_stops_reporting_the_gap() -> Result<()> 
     // This ends the walsender, and any transaction that the first relay has open.
     env.execute(
         "select pg_terminate_backend(pid) from pg_stat_activity
-         where datname = current_database() and usename = 'postrider_relay'",
+         where datname = current_database() and usename = 'RELAY_ROLE'",
     )
     .await?;
     second.wait_ready(LIMIT).await?;
@@ -57,7 +59,8 @@ async fn a_relay_that_becomes_a_standby_stops_reporting_the_gap() -> Result<()> 
 
 #[tokio::test]
 async fn a_gap_lasts_until_the_printed_fix_is_applied() -> Result<()> {
-    let env = with_outbox("printed fix", PLAIN).await?;
+    let mut env = with_outbox("printed fix", PLAIN).await?;
+    env.set("recover.auto", "false");
     let mut relay = env.start_relay().await?;
     env.execute("alter publication p drop table o").await?;
     let error = wait_fatal_error(&mut relay, &["does not cover the table public.o"]).await?;

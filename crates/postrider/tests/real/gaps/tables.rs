@@ -9,6 +9,7 @@ use crate::support::{LIMIT, TestEnv, expect, expect_fatal_error, wait_fatal_erro
 #[tokio::test]
 async fn events_written_under_an_earlier_name_are_delivered() -> Result<()> {
     let mut env = TestEnv::new("renamed while stopped").await?;
+    env.set("recover.auto", "false");
     let id = env.write_event().await?;
     env.execute("alter table postrider.outbox rename to events").await?;
     let error =
@@ -25,7 +26,8 @@ async fn events_written_under_an_earlier_name_are_delivered() -> Result<()> {
 
 #[tokio::test]
 async fn a_running_relay_follows_a_renamed_table_until_it_is_replaced() -> Result<()> {
-    let env = with_outbox("renamed while running", PLAIN).await?;
+    let mut env = with_outbox("renamed while running", PLAIN).await?;
+    env.set("recover.auto", "false");
     let mut relay = env.start_relay().await?;
     env.execute("alter table o rename to aside").await?;
     relay.wait_log("public.o was renamed to public.aside", LIMIT).await?;
@@ -77,7 +79,8 @@ async fn a_table_that_is_replaced_during_a_check_is_not_taken_for_dropped() -> R
 
 #[tokio::test]
 async fn an_unlogged_partition_stops_the_relay_and_keeps_its_rows() -> Result<()> {
-    let env = with_outbox("unlogged partition", PARTITIONED).await?;
+    let mut env = with_outbox("unlogged partition", PARTITIONED).await?;
+    env.set("recover.auto", "false");
     let mut relay = env.start_relay().await?;
     env.execute(
         "create unlogged table fast partition of o default; insert into o (aggregate_type) values ('x')",

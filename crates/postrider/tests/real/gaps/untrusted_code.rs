@@ -43,7 +43,8 @@ async fn expect_refusal(env: &TestEnv, args: &str) -> Result<String> {
 
 #[tokio::test]
 async fn a_partition_with_an_index_on_the_owners_function_is_not_read() -> Result<()> {
-    let (env, app) = application("owner index").await?;
+    let (mut env, app) = application("owner index").await?;
+    env.set("recover.auto", "false");
     let create = "create table n (like o including all); create index on n ((length(event_type) + f(1)))";
     let attach = "alter table o attach partition n for values in ('new')";
     for statement in [create, attach, "insert into o (aggregate_type) values ('new')"] {

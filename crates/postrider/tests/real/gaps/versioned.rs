@@ -152,7 +152,8 @@ async fn routine_work_and_safe_migrations_are_no_gap() -> Result<()> {
         (PARTITIONED, "CREATE | ATTACH | LOAD"),
     ];
     for (setup, script) in cases.into_iter().chain(repack) {
-        let env = with_outbox("no gap", setup).await?;
+        let mut env = with_outbox("no gap", setup).await?;
+        env.set("recover.auto", "false");
         run_script(&env, script).await?;
         let mut relay = env.start_relay().await?;
         env.wait_messages(&env.ids_in("o").await?).await.context(script)?;

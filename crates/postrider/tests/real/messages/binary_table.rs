@@ -8,7 +8,7 @@ use crate::support::{LIMIT, Section, TestEnv, expect};
 
 /// Creates a login that is only a member of `role`, and returns its URL.
 async fn member_of(env: &TestEnv, role: &str) -> Result<String> {
-    let login = env.scope.named(role.trim_start_matches("postrider_"));
+    let login = env.scope.named(&role.to_lowercase());
     let password = testenv::postgres::fast_password("relay-secret");
     env.execute(&format!("create role {login} login password '{password}' in role {role}")).await?;
     Ok(env.scope.postgres_url(&login, "relay-secret"))
@@ -35,7 +35,7 @@ async fn events_of_the_documented_binary_table_are_delivered_erased_and_pruned()
     env.set("prune.every_s", "1");
     let mut relay = env.start_relay().await?;
 
-    let application = Sql::connect(&member_of(&env, "postrider_writer").await?).await?;
+    let application = Sql::connect(&member_of(&env, "WRITER_ROLE").await?).await?;
     let insert = r"insert into public.binary_outbox (aggregate_type, aggregate_id, event_type, payload, occurred_at)
         values ('order', 'old', 'placed', '\x00ff', now() - interval '8 days'), ('order', 'new', 'placed', '\x00ff', now())";
     application.batch_execute(insert).await?;
@@ -50,7 +50,7 @@ async fn events_of_the_documented_binary_table_are_delivered_erased_and_pruned()
     )
     .await?;
 
-    let operator = env.admin.clone().set("postgres.url", member_of(&env, "postrider_operator").await?);
+    let operator = env.admin.clone().set("postgres.url", member_of(&env, "OPERATOR_ROLE").await?);
     expect(&operator, "erase --aggregate order/new --yes --wait 3m", 0).await?;
     assert_eq!(env.text(rows).await?, "");
     relay.expect_drain().await

@@ -80,7 +80,7 @@ async fn emit_requires_insert_privilege_and_ignores_search_path() -> Result<()> 
     );
     env.execute(&trap).await?;
     let emit = "select postrider.emit('order', '42', 'placed', '1')";
-    for role in ["postrider_writer", &inserter] {
+    for role in ["WRITER_ROLE", &inserter] {
         env.execute(&format!("set role {role}; {emit}; reset role")).await?;
     }
     assert_eq!(env.text(count).await?, "2");

@@ -10,6 +10,7 @@ const MASSTRANSIT: &str = "application/vnd.masstransit+json";
 #[tokio::test]
 async fn event_is_delivered_or_quarantined_with_all_its_messages() -> Result<()> {
     let mut env = TestEnv::new("further").await?;
+    env.set("quarantine.auto_retry", "false");
     let file = tempfile::NamedTempFile::new()?.into_temp_path();
     let section = Section::find("messages.md", "Several messages for an event")?;
     std::fs::write(&file, section.code_block("toml")?).context("write the configuration")?;

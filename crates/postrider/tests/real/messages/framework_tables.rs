@@ -288,7 +288,8 @@ fn print(delivery: &Delivery) -> String {
 /// Retrying other events of the same aggregate must not send a scheduled event early.
 #[tokio::test]
 async fn scheduled_event_does_not_block_its_aggregate() -> Result<()> {
-    let env = TestEnv::new("due").await?;
+    let mut env = TestEnv::new("due").await?;
+    env.set("quarantine.auto_retry", "false");
     env.execute("alter table postrider.outbox add column due text").await?;
     let program = env.program.clone().set("outbox.due", "due").set("retry.attempts", "1");
     let mut relay = RelayProcess::start(&program)?;

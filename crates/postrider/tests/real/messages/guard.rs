@@ -23,8 +23,8 @@ async fn no_message_differs_from_the_committed_row() -> Result<()> {
         let env = TestEnv::uninitialized(Scope::shared("guard").await?).await?;
         expect(&env.admin, &format!("init --source {source}"), 0).await?;
         env.grant().await?;
-        env.execute("grant update on postrider.outbox to postrider_writer").await?;
-        let emit = "begin; set local role postrider_writer; savepoint a;
+        env.execute("grant update on postrider.outbox to WRITER_ROLE").await?;
+        let emit = "begin; set local role WRITER_ROLE; savepoint a;
             select postrider.emit('order', '1', 'placed', '{}'); release a; savepoint b";
         for (change, column) in [
             ("update postrider.outbox set payload = '1'", "payload"),

@@ -79,6 +79,7 @@ async fn they_are_previewed_published_replayed_scheduled_and_spilled() -> Result
 #[tokio::test]
 async fn they_survive_the_quarantine_for_each_route() -> Result<()> {
     let mut env = TestEnv::with_tables("reply quarantine", TABLE, &SETTINGS).await?;
+    env.set("quarantine.auto_retry", "false");
     let file = tempfile::NamedTempFile::new()?.into_temp_path();
     std::fs::write(&file, ROUTE)?;
     env.base.program = env.program.clone().env("POSTRIDER_CONFIG", &file);

@@ -153,7 +153,7 @@ async fn json_log_has_one_object_per_line() -> Result<()> {
     );
 
     env.execute(&format!("select pg_drop_replication_slot('{}')", env.name())).await?;
-    let mut relay = RelayProcess::start(&program)?;
+    let mut relay = RelayProcess::start(&program.set("recover.auto", "false"))?;
     relay.expect_exit(1).await?;
     let lines = parse_json_lines(&relay.log())?;
     let error = lines.iter().find(|line| line["level"] == "ERROR").context("find the fatal error")?;
@@ -166,7 +166,8 @@ async fn json_log_has_one_object_per_line() -> Result<()> {
 
 #[tokio::test]
 async fn trace_log_contains_no_payloads_or_secrets() -> Result<()> {
-    let env = TestEnv::new("trace log").await?;
+    let mut env = TestEnv::new("trace log").await?;
+    env.set("quarantine.auto_retry", "false");
     let level = "trace,lapin=trace,lapin::returned_messages=trace,amq_protocol=trace,tokio_postgres=trace,\
                  async_rs=trace,hyper=trace,rustls=trace";
     let program = env.program.clone().set("log.level", level).set("retry.attempts", "2");
@@ -203,7 +204,7 @@ async fn trace_log_contains_no_payloads_or_secrets() -> Result<()> {
     assert!(relay.count_lines(" DEBUG ") > 0, "expected debug lines:\n{}", relay.log_text());
     drop(relay);
     // A failed login must not log the password.
-    let url = env.scope.postgres_url("postrider_relay", "wr0ng-secret");
+    let url = env.scope.postgres_url(env.scope.roles().relay(), "wr0ng-secret");
     let log = RelayProcess::start(&program.set("postgres.url", url))?.expect_exit(1).await?;
     assert!(log.contains("28P01") && !log.contains("wr0ng-secret"), "{log}");
     Ok(())

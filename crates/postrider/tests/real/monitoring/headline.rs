@@ -57,7 +57,8 @@ async fn a_full_queue_and_a_missing_binding_are_shown_until_they_are_fixed() -> 
 
 #[tokio::test]
 async fn a_quarantined_event_is_shown_after_a_restart() -> Result<()> {
-    let env = setup("headline quarantine", "1").await?;
+    let mut env = setup("headline quarantine", "1").await?;
+    env.set("quarantine.auto_retry", "false");
     let mut relay = env.start_relay().await?;
     let id = emit(&env, "42", "plcaed").await?;
     env.wait_states(&[("42", "parked")]).await?;

@@ -130,7 +130,6 @@ async fn a_restart_during_a_recovery_does_not_reset_the_lag() -> Result<()> {
     env.write_event().await?;
     let link = Link::start(env.scope.addresses().rabbitmq_port, Protocol::Amqp)?;
     env.set("rabbitmq.url", &link.through(&env.scope.amqp_url()));
-    env.set("recover.auto", "true");
     env.program = env.admin.clone();
     link.refuse().await?;
     let mut relay = RelayProcess::start(&env.program)?;

@@ -83,8 +83,7 @@ impl Files {
 /// Two configurations with marked passwords: one has them in the URLs, the other in files.
 async fn programs(env: &TestEnv, files: &Files) -> Result<[Program; 2]> {
     let (role, user) = (env.scope.named("role"), env.scope.named("user"));
-    let attributes =
-        "login replication password 'c4nary-postgres' in role postrider_relay, postrider_operator";
+    let attributes = "login replication password 'c4nary-postgres' in role RELAY_ROLE, OPERATOR_ROLE";
     env.execute(&format!("create role {role} {attributes}")).await?;
     let ctl = env.scope.ctl();
     ctl.add_user(&user, "c4nary-rabbitmq").await?;
@@ -163,7 +162,7 @@ async fn secrets_never_appear_in_any_output() -> Result<()> {
 /// Checks that errors about invalid settings do not quote the secrets in them.
 async fn check_error_messages(env: &TestEnv, files: &Files, search: &mut Search) -> Result<()> {
     let program = &env.program;
-    let wrong = env.scope.postgres_url("postrider_relay", "c4nary-wrong");
+    let wrong = env.scope.postgres_url(env.scope.roles().relay(), "c4nary-wrong");
     let broken = files.write("broken.toml", "[postgres]\nurl = 'postgres://a:c4nary-toml@127.0.0.1:1/c\n")?;
     let bad = files.write("bad.toml", "[rabbitmq]\nurl = 'http://a:c4nary-toml@127.0.0.1:1/c'\n")?;
     let key = files.write("key.pem", "-----BEGIN c4nary\nc4nary\n-----BEGIN PRIVATE KEY-----\nc4nary==\n")?;

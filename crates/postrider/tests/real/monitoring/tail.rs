@@ -46,7 +46,8 @@ fn count_outcomes(lines: &[Value]) -> BTreeMap<String, usize> {
 
 #[tokio::test]
 async fn event_stream_agrees_with_the_metrics() -> Result<()> {
-    let env = TestEnv::new("events").await?;
+    let mut env = TestEnv::new("events").await?;
+    env.set("quarantine.auto_retry", "false");
     let program = env.program.clone().set("retry.attempts", "2");
     let mut relay = RelayProcess::start(&program)?;
     relay.wait_ready(LIMIT).await?;
@@ -159,9 +160,9 @@ async fn tail_payload_requires_select_on_the_outbox() -> Result<()> {
     .await
     .with_context(|| tail.log_text())?;
     drop(tail);
-    env.execute("revoke select on postrider.outbox from postrider_relay").await?;
+    env.execute("revoke select on postrider.outbox from RELAY_ROLE").await?;
     let (_, stderr) = expect(&env.program, &args.join(" "), 1).await?;
-    ensure!(stderr.contains("grant select on postrider.outbox to postrider_relay"), "{stderr}");
+    ensure!(stderr.contains(&env.with_roles("grant select on postrider.outbox to RELAY_ROLE")), "{stderr}");
     relay.expect_drain().await
 }
 

@@ -158,6 +158,7 @@ async fn a_sampled_event_gets_one_span_from_its_commit_to_its_confirm() -> Resul
 #[tokio::test]
 async fn quarantined_and_scheduled_events_get_spans_in_any_message_format() -> Result<()> {
     let mut env = TestEnv::new("traces stored").await?;
+    env.set("quarantine.auto_retry", "false");
     let collector = Collector::start(&mut env).await?;
     env.set("message.preset", "debezium");
     env.set("retry.attempts", "1");

@@ -56,7 +56,7 @@ async fn a_relay_is_not_ready_until_its_tables_are_sound() -> Result<()> {
 #[tokio::test]
 async fn a_quarantine_task_that_meets_row_level_security_first_is_retried() -> Result<()> {
     let env = TestEnv::polling("task policy").await?;
-    let server = Server::parse(&env.scope.postgres_url("postrider_relay", "relay-secret"))?;
+    let server = Server::parse(&env.scope.postgres_url(env.scope.roles().relay(), "relay-secret"))?;
     let target = RelayTarget::new(env.name(), env.name(), vec!["postrider.outbox".parse()?])?;
     let holder = LeaseHolder { process: 1, session: 1 };
     // The lease outlasts the test, because it cannot be renewed while its table has row-level security.
@@ -73,7 +73,7 @@ async fn a_quarantine_task_that_meets_row_level_security_first_is_retried() -> R
         prune().await?;
     }
 
-    env.execute("revoke all on postrider.relay from postrider_relay").await?;
+    env.execute("revoke all on postrider.relay from RELAY_ROLE").await?;
     let result = prune().await;
     assert!(matches!(result, Err(Error::Stop(_))), "a missing privilege is fatal: {result:?}");
     Ok(())

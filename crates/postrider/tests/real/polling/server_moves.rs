@@ -79,6 +79,7 @@ mod extended {
     #[tokio::test]
     async fn pending_and_quarantined_events_survive_a_restore_into_another_cluster() -> Result<()> {
         let mut env = TestEnv::polling("dump").await?;
+        env.set("quarantine.auto_retry", "false");
         env.set("retry.attempts", "1");
         let mut relay = env.start_relay().await?;
         let late = env.scope.named("late");
@@ -173,7 +174,7 @@ mod extended {
 
     /// Points the test and its commands at the copy of its database on `server`.
     async fn move_to(env: &mut TestEnv, server: &Postgres) -> Result<()> {
-        env.scope = env.scope.on_postgres_port(server.port());
+        env.scope = env.scope.restored_on(server.port()).await?;
         env.sql = env.scope.connect().await?;
         env.grant().await?;
         env.admin = env.admin.clone().set("postgres.url", env.scope.admin_url());

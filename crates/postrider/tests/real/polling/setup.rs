@@ -100,6 +100,7 @@ mod extended {
     async fn the_database_owner_can_do_everything_through_a_pooler() -> Result<()> {
         let server = stock_server().await?;
         let mut env = TestEnv::uninitialized_on(&server, "pooled").await?;
+        env.set("quarantine.auto_retry", "false");
         env.execute(&format!(
             "create role owner login password 'relay-secret'; alter database {} owner to owner",
             env.name()

@@ -12,8 +12,9 @@ mod versioned {
     #[tokio::test]
     async fn switching_under_load_keeps_the_order_of_live_and_quarantined_events() -> Result<()> {
         let mut env = TestEnv::polling("switching").await?;
+        env.set("quarantine.auto_retry", "false");
         env.set("retry.attempts", "1");
-        env.execute("alter role postrider_relay replication").await?;
+        env.execute("alter role RELAY_ROLE replication").await?;
         let relay = env.start_relay().await?;
         let mut writer = env.write(&load());
         let late = env.scope.named("late");
@@ -50,7 +51,7 @@ const BUSY: [&str; 2] = ["did not deliver all events", "open transactions are us
 #[tokio::test]
 async fn a_switch_is_refused_while_events_are_undelivered() -> Result<()> {
     let env = TestEnv::polling("switch refused").await?;
-    env.execute("alter role postrider_relay replication").await?;
+    env.execute("alter role RELAY_ROLE replication").await?;
     for (old, new) in [("polling", "wal"), ("wal", "polling")] {
         env.write_some().await?;
         let switch = format!("init --source {new}");

@@ -53,7 +53,8 @@ async fn init_replaces_a_trigger_of_an_earlier_release_under_load_without_a_gap(
 
 #[tokio::test]
 async fn a_dropped_trigger_stops_the_relay_and_is_a_gap() -> Result<()> {
-    let env = TestEnv::polling("dropped trigger").await?;
+    let mut env = TestEnv::polling("dropped trigger").await?;
+    env.set("recover.auto", "false");
     let mut relay = env.start_relay().await?;
     env.execute(&format!("drop trigger {} on {OUTBOX}", env.text(TRIGGER).await?)).await?;
     env.write_event().await?;

@@ -9,6 +9,7 @@ use crate::support::{LIMIT, TestEnv, count_states, expect};
 #[tokio::test]
 async fn a_retry_into_a_full_queue_does_not_block_other_retries() -> Result<()> {
     let mut env = setup("blocked retry").await?;
+    env.set("quarantine.auto_retry", "false");
     env.set("retry.max_ms", "500");
     let mut relay = env.start_relay().await?;
     write(&env, 1, 600, "nowhere").await?;
@@ -46,6 +47,7 @@ async fn a_retry_into_a_full_queue_does_not_block_other_retries() -> Result<()> 
 #[tokio::test]
 async fn a_replay_that_the_broker_refuses_does_not_hold_the_slot_back() -> Result<()> {
     let mut env = TestEnv::new("refused replay").await?;
+    env.set("quarantine.auto_retry", "false");
     env.set("retry.attempts", "100000");
     let mut relay = env.start_relay().await?;
     write(&env, 10, 3, "order.placed").await?;

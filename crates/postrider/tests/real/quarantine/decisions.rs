@@ -17,7 +17,7 @@ use crate::support::{BINARY, LIMIT, RelayProcess, TestEnv, count_states, expect,
 /// Stops the relay outside any transaction, so that it holds no lock that a command needs.
 async fn freeze(env: &TestEnv, relay: &RelayProcess) -> Result<()> {
     let busy = "select count(*)::text from pg_stat_activity where datname = current_database()
-                and usename = 'postrider_relay' and backend_type = 'client backend' and state <> 'idle'";
+                and usename = 'RELAY_ROLE' and backend_type = 'client backend' and state <> 'idle'";
     eventually("the relay to stop between transactions", LIMIT, async || {
         relay.signal(Signal::SIGSTOP)?;
         if env.text(busy).await? == "0" {
@@ -31,8 +31,7 @@ async fn freeze(env: &TestEnv, relay: &RelayProcess) -> Result<()> {
 
 #[tokio::test]
 async fn a_discard_holds_for_a_stopped_relay_and_includes_unread_followers() -> Result<()> {
-    let mut env = setup("discard stopped").await?;
-    env.set("quarantine.auto_retry", "true");
+    let env = setup("discard stopped").await?;
     let mut relay = env.start_relay().await?;
     write(&env, 2, 1, "nowhere").await?;
     env.wait_rows("two rows", |rows| rows.len() == 2).await?;
@@ -58,7 +57,8 @@ async fn a_discard_holds_for_a_stopped_relay_and_includes_unread_followers() -> 
 
 #[tokio::test]
 async fn a_command_waits_only_for_events_that_the_relay_may_be_sending() -> Result<()> {
-    let env = setup("frozen relay").await?;
+    let mut env = setup("frozen relay").await?;
+    env.set("quarantine.auto_retry", "false");
     let mut relay = env.start_relay().await?;
     write(&env, 2, 1, "nowhere").await?;
     env.wait_states(&[("1", "parked"), ("2", "parked")]).await?;
@@ -97,6 +97,7 @@ async fn a_decision_holds_for_a_relay_that_is_still_starting() -> Result<()> {
 async fn decide_at_start(source: Source) -> Result<()> {
     let base = testenv::TestEnv::with_source(Scope::shared("starting relay").await?, BINARY, source).await?;
     let mut env = TestEnv::connect(base).await?;
+    env.set("quarantine.auto_retry", "false");
     env.set("retry.attempts", "1");
     env.set("polling.lease_ms", "300000");
     env.queue.unbind(env.name(), "#").await?;
@@ -133,6 +134,7 @@ async fn decide_at_start(source: Source) -> Result<()> {
 #[tokio::test]
 async fn a_confirm_overrides_a_discard_and_delays_no_other_decision() -> Result<()> {
     let mut env = setup("late discard").await?;
+    env.set("quarantine.auto_retry", "false");
     let link = Arc::new(Link::start(env.scope.addresses().rabbitmq_port, Protocol::Amqp)?);
     env.set("rabbitmq.url", &link.through(&env.scope.amqp_url()));
     let mut relay = env.start_relay().await?;

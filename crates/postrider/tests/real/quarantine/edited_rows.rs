@@ -11,7 +11,7 @@ use crate::support::{LIMIT, Row, TestEnv, expect};
 /// Updates an aggregate's quarantine rows with only the privileges of `postrider_operator`.
 async fn edit(env: &TestEnv, set: &str, aggregate: &str) -> Result<()> {
     let changed = format!(
-        "begin; set local role postrider_operator;
+        "begin; set local role OPERATOR_ROLE;
          update postrider.quarantine set {set} where aggregate_id = '{aggregate}'; commit"
     );
     env.execute(&changed).await
@@ -166,6 +166,7 @@ async fn take_all(env: &TestEnv) -> Result<BTreeMap<String, Delivery>> {
 #[tokio::test]
 async fn retried_message_equals_the_directly_delivered_one() -> Result<()> {
     let mut env = TestEnv::new("unaltered").await?;
+    env.set("quarantine.auto_retry", "false");
     let name = env.name().to_owned();
     for (table, payload) in [("binary", "bytea"), ("words", "text")] {
         env.execute(&format!(

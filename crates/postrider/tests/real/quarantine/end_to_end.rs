@@ -35,6 +35,7 @@ impl TestEnv {
 #[tokio::test]
 async fn relay_retries_repaired_events_and_skips_discarded_ones() -> Result<()> {
     let mut env = TestEnv::with_operator("quarantine relay").await?;
+    env.set("quarantine.auto_retry", "false");
     env.program = env.program.clone().set("retry.attempts", "1");
     let (name, missing) = (env.name(), env.scope.named("missing"));
     let mut relay = env.start_relay().await?;

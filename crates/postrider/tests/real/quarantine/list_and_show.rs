@@ -181,14 +181,14 @@ async fn missing_privileges_and_tables_are_reported_with_a_fix() -> Result<()> {
         let (printed, stderr) = expect(&program, args, 1).await?;
         assert_eq!(printed, "", "{args}");
         assert!(
-            stderr.contains(&format!("cure: grant postrider_operator to {unprivileged}\n")),
+            stderr.contains(&env.with_roles(&format!("cure: grant OPERATOR_ROLE to {unprivileged}\n"))),
             "{args}: {stderr}"
         );
     }
     // The relay's role can read the quarantine but cannot submit requests.
     let (_, stderr) = expect(&env.program, "quarantine retry --all --no-wait", 1).await?;
-    assert!(stderr.contains("grant postrider_operator to postrider_relay"), "{stderr}");
-    env.execute(&format!("grant postrider_operator to {unprivileged}")).await?;
+    assert!(stderr.contains(&env.with_roles("grant OPERATOR_ROLE to RELAY_ROLE")), "{stderr}");
+    env.execute(&format!("grant OPERATOR_ROLE to {unprivileged}")).await?;
     expect(&program, "quarantine list", 0).await?;
 
     // An operator may edit a message, but only the relay may change its state.

@@ -15,8 +15,7 @@ impl TestEnv {
         let env = Self::new(test).await?;
         let role = env.scope.named("operator");
         let password = testenv::postgres::fast_password(PASSWORD);
-        env.execute(&format!("create role {role} login password '{password}' in role postrider_operator"))
-            .await?;
+        env.execute(&format!("create role {role} login password '{password}' in role OPERATOR_ROLE")).await?;
         Ok(env)
     }
 

@@ -39,6 +39,7 @@ fn arrived(deliveries: &[Delivery], aggregate: &str) -> Vec<i64> {
 #[tokio::test]
 async fn retry_keeps_the_order_while_new_events_arrive() -> Result<()> {
     let mut env = TestEnv::new("parked").await?;
+    env.set("quarantine.auto_retry", "false");
     env.program = env.program.clone().set("retry.attempts", "1");
     let name = env.name().to_owned();
     env.queue.unbind(&name, "#").await?;
@@ -143,6 +144,7 @@ fn commit_lsn(row: &Row) -> Option<PgLsn> {
 #[tokio::test]
 async fn discarded_and_delivered_rows_are_not_resent_after_a_crash() -> Result<()> {
     let mut env = TestEnv::new("discarded").await?;
+    env.set("quarantine.auto_retry", "false");
     env.program = env.program.clone().set("retry.attempts", "1").set("retry.max_ms", "300");
     let name = env.name().to_owned();
     env.queue.unbind(&name, "#").await?;

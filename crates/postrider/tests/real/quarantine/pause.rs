@@ -43,6 +43,7 @@ async fn write_pairs(env: &TestEnv, aggregates: u32) -> Result<()> {
 #[tokio::test]
 async fn relay_pauses_at_the_burst_limit_and_resumes_when_the_binding_is_fixed() -> Result<()> {
     let mut env = TestEnv::new("burst").await?;
+    env.set("quarantine.auto_retry", "false");
     env.program = with_fast_retries(&env).set("quarantine.burst_events", "50");
     let name = env.name().to_owned();
     env.queue.unbind(&name, "#").await?;
@@ -143,6 +144,7 @@ async fn halt_scope_stores_nothing_and_blocks_all_events() -> Result<()> {
 #[tokio::test]
 async fn relay_resumes_after_a_pause_longer_than_the_confirm_timeout() -> Result<()> {
     let mut env = TestEnv::new("long hold").await?;
+    env.set("quarantine.auto_retry", "false");
     let program = env.program.clone().set("retry.attempts", "5").set("retry.max_ms", "1000");
     env.program = program.set("rabbitmq.confirm_timeout_ms", "2000");
     let name = env.name().to_owned();

@@ -142,8 +142,7 @@ async fn a_role_that_may_not_decide_changes_nothing() -> Result<()> {
     for (function, args) in
         [("decide", "quarantine discard --all --yes"), ("erase_unstored", "erase --aggregate order/1 --yes")]
     {
-        env.execute(&format!("revoke execute on function postrider.{function} from postrider_operator"))
-            .await?;
+        env.execute(&format!("revoke execute on function postrider.{function} from OPERATOR_ROLE")).await?;
         let (_, stderr) = expect(&env.operator(), args, 1).await?;
         assert!(stderr.contains(&format!("function {function}")) && stderr.contains("cure: "), "{stderr}");
     }

@@ -35,7 +35,8 @@ pub(super) async fn write(env: &TestEnv, aggregates: u32, events: u32, routing_k
 
 #[tokio::test]
 async fn second_failure_during_a_retry_parks_the_remaining_events() -> Result<()> {
-    let env = setup("second poison").await?;
+    let mut env = setup("second poison").await?;
+    env.set("quarantine.auto_retry", "false");
     let mut relay = env.start_relay().await?;
     for (seq, routing_key) in [(1, "first"), (2, "order.a"), (3, "second"), (4, "order.a")] {
         env.execute(&format!(
@@ -90,7 +91,8 @@ pub(super) async fn full_queue(env: &TestEnv) -> Result<Queue> {
 
 #[tokio::test]
 async fn retry_into_a_full_queue_can_be_cancelled() -> Result<()> {
-    let env = setup("called back").await?;
+    let mut env = setup("called back").await?;
+    env.set("quarantine.auto_retry", "false");
     let mut relay = env.start_relay().await?;
     write(&env, 1, 3, "nowhere").await?;
     env.wait_states(&[("1", "parked"); 3]).await?;
@@ -143,7 +145,8 @@ async fn retry_into_a_full_queue_can_be_cancelled() -> Result<()> {
 
 #[tokio::test]
 async fn finished_rows_are_deleted_after_the_retention_period() -> Result<()> {
-    let env = setup("retention").await?;
+    let mut env = setup("retention").await?;
+    env.set("quarantine.auto_retry", "false");
     let row = |index: u32, state: &str, days: u32| {
         format!(
             "('{}', '0/A0', {index}, '{state}', 'event', 'unrouted', '', 1, now(), now() - interval '{days} days')",
@@ -192,7 +195,8 @@ pub(super) fn stall_after_publishing(link: &Arc<Link>, mut count: u32) -> onesho
 
 #[tokio::test]
 async fn next_relay_continues_an_interrupted_retry() -> Result<()> {
-    let env = setup("drained release").await?;
+    let mut env = setup("drained release").await?;
+    env.set("quarantine.auto_retry", "false");
     let mut relay = env.start_relay().await?;
     write(&env, 40, 20, "nowhere").await?;
     env.wait_rows("all rows", |rows| rows.len() == 800).await?;

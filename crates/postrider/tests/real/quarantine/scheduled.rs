@@ -25,8 +25,7 @@ async fn schedule(env: &TestEnv, aggregate: &str, delay: &str) -> Result<String>
 /// The program, logged in with only the operator's privileges.
 pub(super) async fn operator(env: &TestEnv) -> Result<Program> {
     let role = env.scope.named("operator");
-    env.execute(&format!("create role {role} login password 'relay-secret' in role postrider_operator"))
-        .await?;
+    env.execute(&format!("create role {role} login password 'relay-secret' in role OPERATOR_ROLE")).await?;
     Ok(env.admin.clone().set("postgres.url", env.scope.postgres_url(&role, "relay-secret")))
 }
 
@@ -56,7 +55,7 @@ async fn an_event_is_sent_when_due_and_blocks_nothing() -> Result<()> {
 async fn a_cancellation_wins_while_the_relay_is_down_and_survives_a_replay() -> Result<()> {
     let env = TestEnv::new("cancel").await?;
     env.execute(&format!(
-        "begin; set local role postrider_writer; select postrider.cancel({}), postrider.cancel('unknown'); commit",
+        "begin; set local role WRITER_ROLE; select postrider.cancel({}), postrider.cancel('unknown'); commit",
         emit("cancelled", "1 second")
     ))
     .await?;
@@ -143,7 +142,8 @@ async fn a_command_fails_if_it_cannot_reach_an_unread_event() -> Result<()> {
 
 #[tokio::test]
 async fn a_gap_fails_only_a_command_that_may_have_missed_an_event() -> Result<()> {
-    let env = TestEnv::new("timer after gap").await?;
+    let mut env = TestEnv::new("timer after gap").await?;
+    env.set("recover.auto", "false");
     let operator = operator(&env).await?;
     env.execute(&format!(
         "alter publication {0} drop table postrider.outbox; alter publication {0} add table postrider.outbox",
@@ -166,6 +166,7 @@ async fn a_gap_fails_only_a_command_that_may_have_missed_an_event() -> Result<()
 async fn sending_an_event_that_is_already_at_the_broker_does_not_repeat_it() -> Result<()> {
     for is_routed in [true, false] {
         let mut env = TestEnv::new("send when due").await?;
+        env.set("quarantine.auto_retry", "false");
         let link = Link::start(env.scope.addresses().rabbitmq_port, Protocol::Amqp)?;
         env.set("rabbitmq.url", &link.through(&env.scope.amqp_url()));
         env.set("retry.attempts", "1");
@@ -244,7 +245,7 @@ async fn init_upgrades_emit_with_its_privileges_and_dependents() -> Result<()> {
            exchange text default null, content_type text default null)
          returns uuid language plpgsql as 'begin return emit.id; end';
          revoke execute on function postrider.emit from public;
-         grant execute on function postrider.emit to postrider_writer, postrider_operator;
+         grant execute on function postrider.emit to WRITER_ROLE, OPERATOR_ROLE;
          create function public.caller() returns uuid return postrider.emit('a', 'b', 'c', '{}')",
     )
     .await?;

@@ -18,13 +18,12 @@ async fn missing_quarantine_privilege_is_fatal() -> Result<()> {
     let env = TestEnv::new("quarantine rights").await?;
     let mut relay = env.start_relay().await?;
     // Use one transaction, so that the event normally arrives before the next privilege check.
-    env.execute(&format!("revoke insert on postrider.quarantine from postrider_relay; {}", poison("1")))
-        .await?;
+    env.execute(&format!("revoke insert on postrider.quarantine from RELAY_ROLE; {}", poison("1"))).await?;
     let error = wait_fatal_error(&mut relay, &["quarantine"]).await?;
     // The INSERT reports the error, unless the periodic check happens to run first.
     let stored = error.text.contains("SQLSTATE 42501") && error.text.contains("store in the quarantine");
     assert!(stored || error.text.contains("lacks a privilege on postrider.quarantine"), "{}", error.text);
-    let grant = "grant select, insert, update, delete on postrider.quarantine to postrider_relay";
+    let grant = &env.with_roles("grant select, insert, update, delete on postrider.quarantine to RELAY_ROLE");
     assert!(error.fixes.iter().any(|fix| fix == grant), "{:?}", error.fixes);
     env.wait_slot_free().await?;
     env.apply_fixes(&error).await?;
@@ -34,7 +33,7 @@ async fn missing_quarantine_privilege_is_fatal() -> Result<()> {
     relay.expect_drain().await?;
 
     // Without SELECT the relay cannot tell which aggregates are parked, so it does not start.
-    env.execute("revoke select on postrider.quarantine from postrider_relay").await?;
+    env.execute("revoke select on postrider.quarantine from RELAY_ROLE").await?;
     let mut relay = RelayProcess::start(&env.program)?;
     let error = wait_fatal_error(&mut relay, &["lacks a privilege on postrider.quarantine"]).await?;
     env.wait_slot_free().await?;
@@ -56,7 +55,7 @@ async fn locked_table_does_not_block_other_events_until_the_buffer_is_full() -> 
     // Cancel the blocked statement instead of waiting 30 seconds for its timeout.
     let waiting = format!(
         "select coalesce(max(pid), 0)::text from pg_stat_activity
-         where datname = '{}' and usename = 'postrider_relay' and wait_event_type = 'Lock'
+         where datname = '{}' and usename = 'RELAY_ROLE' and wait_event_type = 'Lock'
            and query not like '%acknowledged_lsn%'",
         env.name()
     );

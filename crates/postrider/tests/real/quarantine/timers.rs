@@ -55,7 +55,7 @@ async fn a_writer_replaces_and_cancels_timers_by_name() -> Result<()> {
         "select postrider.schedule('cart', repeat('x', 100000), 'abandoned', '8', 'infinity')".to_owned(),
         "select postrider.cancel('cart', repeat('x', 100000), 'abandoned')".to_owned(),
     ] {
-        env.execute(&format!("begin; set local role postrider_writer; {statements}; commit")).await?;
+        env.execute(&format!("begin; set local role WRITER_ROLE; {statements}; commit")).await?;
     }
     assert_eq!(send_pending(&env).await?, ["5", "6"]);
 
@@ -141,8 +141,7 @@ async fn init_grants_each_variant_of_cancel() -> Result<()> {
     .await?;
     expect(&env.admin, "init", 0).await?;
     let cancel = "select postrider.cancel('cart', '1', 'abandoned')";
-    env.execute(&format!("begin; set local role postrider_writer; {}; {cancel}; commit", schedule("1", 1)))
-        .await
+    env.execute(&format!("begin; set local role WRITER_ROLE; {}; {cancel}; commit", schedule("1", 1))).await
 }
 
 #[tokio::test]

@@ -253,6 +253,7 @@ fn with_fast_retries(env: &TestEnv) -> Program {
 #[tokio::test]
 async fn unroutable_events_are_quarantined_and_can_be_retried() -> Result<()> {
     let mut env = TestEnv::new("poison routes").await?;
+    env.set("quarantine.auto_retry", "false");
     env.program = with_fast_retries(&env);
     let mut relay = env.start_relay().await?;
     // An exchange without a queue returns the message, one that is missing closes the channel.

@@ -53,7 +53,8 @@ async fn expect_hint(relay: &RelayProcess) -> Result<()> {
 
 #[tokio::test]
 async fn key_policy_parks_the_aggregate() -> Result<()> {
-    let env = setup("key").await?;
+    let mut env = setup("key").await?;
+    env.set("quarantine.auto_retry", "false");
     let mut relay = env.start_relay().await?;
     let placed = write(&env, "1", "placed").await?;
     write(&env, "1", "cancelled").await?;
@@ -81,7 +82,8 @@ async fn key_policy_parks_the_aggregate() -> Result<()> {
 
 #[tokio::test]
 async fn event_policy_parks_only_the_event() -> Result<()> {
-    let env = setup("event").await?;
+    let mut env = setup("event").await?;
+    env.set("quarantine.auto_retry", "false");
     let mut relay = env.start_relay().await?;
     let before = write(&env, "1", "placed").await?;
     let cancelled = write(&env, "1", "cancelled").await?;
@@ -137,7 +139,6 @@ async fn only_the_optional_keys_need_no_subscriber() -> Result<()> {
     assert!(error.contains("whole words"), "{error}");
     // The automatic retry frees the quarantined events. An optional key that has a queue is delivered as before.
     env.set("rabbitmq.optional_keys", "*.issued, order.placed");
-    env.set("quarantine.auto_retry", "true");
     let mut relay = env.start_relay().await?;
     env.wait_messages(&held_up).await?;
     write(&env, "3", "issued").await?;

@@ -12,7 +12,8 @@ use crate::support::{
 
 #[tokio::test]
 async fn a_slot_moved_after_a_kill_is_a_gap() -> Result<()> {
-    let env = TestEnv::new("moved slot").await?;
+    let mut env = TestEnv::new("moved slot").await?;
+    env.set("recover.auto", "false");
     let mut relay = env.start_relay().await?;
     env.wait_message(&env.write_event().await?).await?;
     env.wait_acknowledged().await?;
@@ -33,7 +34,8 @@ async fn a_slot_moved_after_a_kill_is_a_gap() -> Result<()> {
 #[tokio::test]
 async fn a_client_that_reads_the_slot_beside_a_standby_relay_is_a_gap() -> Result<()> {
     let server = Postgres::start(PostgresOptions { fsync: false, ..PostgresOptions::default() }).await?;
-    let env = TestEnv::on_server(&server, "other reader").await?;
+    let mut env = TestEnv::on_server(&server, "other reader").await?;
+    env.set("recover.auto", "false");
     let mut relay = env.start_relay().await?;
     relay.kill().await?;
     env.wait_slot_free().await?;
@@ -83,8 +85,7 @@ async fn an_idle_relay_stops_writing() -> Result<()> {
 
 #[tokio::test]
 async fn a_recovery_of_rewritten_rows_is_left_to_an_operator() -> Result<()> {
-    let mut env = TestEnv::new("rewritten").await?;
-    env.set("recover.auto", "true");
+    let env = TestEnv::new("rewritten").await?;
     env.execute(
         "insert into postrider.outbox (aggregate_type, aggregate_id, event_type, occurred_at)
          select 'order', n, 'placed', now() - interval '7 days' from generate_series(1, 200) n",
@@ -181,9 +182,7 @@ mod extended {
             Ok((env.text(status).await? == "lost").then_some(()))
         })
         .await?;
-        for (program, command) in
-            [(&env.admin, "recover"), (&env.program.clone().set("recover.auto", "true"), "run")]
-        {
+        for (program, command) in [(&env.admin, "recover"), (&env.program, "run")] {
             let (_, refusal) = expect(program, command, 1).await?;
             ensure!(refusal.contains("is a slot of the database postgres"), "{refusal}");
         }

@@ -219,7 +219,7 @@ async fn scheduled_pruning_starts_once_privileges_are_granted() -> Result<()> {
     let young = env.write_event().await?;
     env.wait_messages([&old, &young]).await?;
     // A missing privilege causes only a warning.
-    let grant = "grant select, update, delete on postrider.outbox to postrider_relay";
+    let grant = &env.with_roles("grant select, update, delete on postrider.outbox to RELAY_ROLE");
     relay.wait_log(grant, LIMIT).await?;
     relay.wait_ready(LIMIT).await?;
     env.execute(grant).await?;
@@ -353,7 +353,7 @@ mod versioned {
         relay.wait_log(WARNING, LIMIT).await?;
 
         let step = "select postrider.advance_outbox_partitions()";
-        let refused = env.execute(&format!("set local role postrider_writer; {step}")).await;
+        let refused = env.execute(&format!("set local role WRITER_ROLE; {step}")).await;
         assert!(format!("{refused:?}").contains("permission denied"), "{refused:?}");
         relay.expect_drain().await?;
         // Autovacuum would make a step fail with a lock timeout.

@@ -21,7 +21,7 @@ async fn database(source: Source, statements: &str, table: &str) -> Result<(Test
     env.grant().await?;
     let (role, password) = (env.scope.named("ops"), testenv::postgres::fast_password("relay-secret"));
     env.execute(&format!(
-        "create role {role} login password '{password}' in role postrider_operator; grant select, update, delete on {table} to {role}"
+        "create role {role} login password '{password}' in role OPERATOR_ROLE; grant select, update, delete on {table} to {role}"
     ))
     .await?;
     let job = env.admin.clone().set("postgres.url", env.scope.postgres_url(&role, "relay-secret"));

@@ -29,7 +29,7 @@ async fn recover_sends_events_missed_by_a_dropped_slot() -> Result<()> {
     for _ in 0..1000 {
         missing.insert(env.write_event().await?);
     }
-    let (_, stderr) = expect(&env.program, "run", 1).await?;
+    let (_, stderr) = expect(&env.program.clone().set("recover.auto", "false"), "run", 1).await?;
     ensure!(stderr.contains("postrider recover"), "{stderr}");
 
     let (_, warnings) = expect(&env.admin.clone().set("outbox.id", ""), "recover --dry-run", 0).await?;
@@ -56,15 +56,15 @@ async fn recover_sends_events_missed_by_a_dropped_slot() -> Result<()> {
 
     // Without ids, no inbox could recognize the duplicates, so the relay leaves the recovery to an operator.
     expect(&env.admin, "slot drop --yes", 0).await?;
-    let (_, error) =
-        expect(&env.program.clone().set("outbox.id", "").unset("recover.auto"), "run", 1).await?;
+    let (_, error) = expect(&env.program.clone().set("outbox.id", ""), "run", 1).await?;
     ensure!(error.contains("postrider recover"), "{error}");
     Ok(())
 }
 
 #[tokio::test]
 async fn gap_can_be_recovered_after_a_new_slot_is_in_use() -> Result<()> {
-    let env = TestEnv::new("recover later").await?;
+    let mut env = TestEnv::new("recover later").await?;
+    env.set("recover.auto", "false");
     let consumer = Consumer::start(&env.queue).await?;
     deliver_initial_events(&env, &consumer).await?;
     expect(&env.admin, "slot drop --yes", 0).await?;
@@ -93,7 +93,8 @@ async fn gap_can_be_recovered_after_a_new_slot_is_in_use() -> Result<()> {
 /// The slot is lost twice while the aggregate is parked. All events must still arrive in order.
 #[tokio::test]
 async fn recovered_events_queue_behind_quarantined_ones() -> Result<()> {
-    let env = TestEnv::new("recover parked").await?;
+    let mut env = TestEnv::new("recover parked").await?;
+    env.set("quarantine.auto_retry", "false");
     let admin = env.admin.clone().set("retry.attempts", "1");
     let write = |from: u32| {
         format!(

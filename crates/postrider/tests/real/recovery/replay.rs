@@ -69,6 +69,7 @@ async fn replayed_messages_equal_the_originals() -> Result<()> {
 #[tokio::test]
 async fn replay_supports_another_exchange_and_reports_errors() -> Result<()> {
     let mut env = TestEnv::new("replay elsewhere").await?;
+    env.set("quarantine.auto_retry", "false");
     env.set("retry.attempts", "1");
     let mut relay = env.start_relay().await?;
     let id = env.write_event().await?;
@@ -112,7 +113,7 @@ async fn replay_supports_another_exchange_and_reports_errors() -> Result<()> {
     let url = env.scope.postgres_url(&role, "relay-secret");
     let program = env.admin.clone().set("postgres.url", url);
     expect(&program, "replay --all", 1).await?;
-    env.execute(&format!("grant postrider_operator to {role}")).await?;
+    env.execute(&format!("grant OPERATOR_ROLE to {role}")).await?;
     expect(&program, "replay --all", 0).await?;
     assert_eq!(env.next_message().await?.message_id(), id);
     relay.expect_drain().await

@@ -36,6 +36,7 @@ async fn restore_and_continue(source: Source, command: &str) -> Result<()> {
     let (old, new) = tokio::try_join!(start_server(), start_server())?;
     let scope = Scope::create(with_shared_broker(&old).await?, "restore").await?;
     let mut env = TestEnv::connect(testenv::TestEnv::with_source(scope, BINARY, source).await?).await?;
+    env.set("quarantine.auto_retry", "false");
     env.set("retry.attempts", "1");
     for _ in 0..3 {
         env.execute("select pg_current_xact_id(), pg_switch_wal()").await?;
@@ -120,7 +121,6 @@ mod extended {
             let scope = Scope::create(with_shared_broker(&server).await?, "same cluster").await?;
             let mut env =
                 TestEnv::connect(testenv::TestEnv::with_source(scope, BINARY, source).await?).await?;
-            env.set("recover.auto", "true");
             let mut relay = env.start_relay().await?;
             env.wait_message(&env.write_event().await?).await?;
             relay.expect_drain().await?;
@@ -160,7 +160,6 @@ mod extended {
         expect(&env.admin, "slot forget --yes", 0).await?;
         env.execute("truncate postrider.quarantine").await?;
         expect(&env.admin, "init --existing skip", 0).await?;
-        env.set("recover.auto", "true");
         let mut relay = env.start_relay().await?;
         let id = env.write_event().await?;
         assert_eq!(env.next_message().await?.message_id(), id);

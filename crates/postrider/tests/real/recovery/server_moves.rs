@@ -34,6 +34,7 @@ async fn expect_recovery(env: &TestEnv, refusal: &str, missing: &[String]) -> Re
 async fn a_promoted_standby_without_the_slot_stops_the_relay() -> Result<()> {
     let mut server = Postgres::start(options()).await?;
     let mut env = TestEnv::on_server(&server, "promoted").await?;
+    env.set("recover.auto", "false");
     let missing = write_undelivered_events(&env).await?;
     server.stop(Stop::Fast).await?;
     // Simulate a physical standby, which has all the data but no replication slots.
@@ -54,7 +55,8 @@ async fn a_promoted_standby_without_the_slot_stops_the_relay() -> Result<()> {
 
 #[tokio::test]
 async fn restored_dump_stops_the_relay() -> Result<()> {
-    let env = TestEnv::new("dumped").await?;
+    let original = Postgres::start(options()).await?;
+    let env = TestEnv::on_server(&original, "dumped").await?;
     let missing = write_undelivered_events(&env).await?;
     let server = Postgres::start(options()).await?;
     let mut copy = TestEnv::on_server(&server, "restored").await?;

@@ -37,13 +37,11 @@ pub(super) async fn setup(test: &str, [database, role]: [&str; 2], options: &str
     env.program = env.program.clone().set("postgres.url", url);
     env.sql = Sql::connect(&admin_url).await?;
     expect(&env.admin, "init", 0).await?;
-    let lock = Sql::connect(&addresses.admin_url("postgres")).await?;
-    lock.batch_execute("select pg_advisory_lock(7205)").await.context("wait to create roles")?;
-    env.execute(&format!("alter database {} set postrider.shared_roles = on", quoted(&database))).await?;
-    env.execute("set postrider.shared_roles = on").await?;
     env.execute(postrider_postgres::ROLES_SQL).await?;
     let create = format!("create role {} login replication password '{PASSWORD}'", quoted(&role));
-    env.execute(&format!("{create} in role postrider_relay")).await?;
+    let relay = "select quote_ident(rolname) from pg_roles
+        where rolname ~ '^postrider_relay' and has_schema_privilege(oid, 'postrider', 'usage')";
+    env.execute(&format!("{create} in role {}", env.text(relay).await?)).await?;
     Ok(env)
 }
 

@@ -74,8 +74,6 @@ async fn check(alteration: &Alteration) -> Result<()> {
     if ["row filter", "column list"].contains(&alteration.what) && env.postgres_version().await? < 15 {
         return Ok(());
     }
-    // The default interval gives the server time to skip the event before the next check.
-    env.program = env.program.clone().set("postgres.report_every_ms", "1000");
     let name = |text: &str| text.replace("{p}", env.name());
     // A second slot with its own publication records the commit LSNs.
     let observer = env.scope.named("observer");

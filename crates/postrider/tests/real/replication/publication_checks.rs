@@ -64,7 +64,7 @@ async fn printed_fixes_set_up_an_empty_database() -> Result<()> {
     // The role has no privileges on the new schema, so the relay prints the necessary grants.
     let error =
         env.expect_error_and_fix(&["SQLSTATE 42501", "lacks a privilege in the schema postrider"]).await?;
-    assert_eq!(error.fixes[0], "grant usage on schema postrider to postrider_relay");
+    assert_eq!(error.fixes[0], env.with_roles("grant usage on schema postrider to RELAY_ROLE"));
     Ok(())
 }
 

@@ -9,7 +9,8 @@ use crate::support::{
 
 #[tokio::test]
 async fn missing_slot_is_fatal_and_is_not_created() -> Result<()> {
-    let env = TestEnv::new("no slot").await?;
+    let mut env = TestEnv::new("no slot").await?;
+    env.set("recover.auto", "false");
     env.expect_delivery().await?;
     env.execute(&format!("select pg_drop_replication_slot('{}')", env.name())).await?;
     let phrase = format!("the slot {} does not exist", env.name());
@@ -35,7 +36,8 @@ async fn invalidate_slot(env: &TestEnv) -> Result<()> {
 
 #[tokio::test]
 async fn recreated_slot_is_detected_after_a_clean_shutdown() -> Result<()> {
-    let env = TestEnv::new("replaced slot").await?;
+    let mut env = TestEnv::new("replaced slot").await?;
+    env.set("recover.auto", "false");
     let mut relay = env.start_relay().await?;
     let id = env.write_event().await?;
     env.wait_message(&id).await?;
@@ -57,7 +59,8 @@ async fn recreated_slot_is_detected_after_a_clean_shutdown() -> Result<()> {
 
 #[tokio::test]
 async fn recreated_slot_is_detected_after_a_crash() -> Result<()> {
-    let env = TestEnv::new("replaced slot killed").await?;
+    let mut env = TestEnv::new("replaced slot killed").await?;
+    env.set("recover.auto", "false");
     let mut relay = env.start_relay().await?;
     let id = env.write_event().await?;
     env.wait_message(&id).await?;
@@ -179,6 +182,7 @@ mod versioned {
         };
         let server = Postgres::start(options).await?;
         let mut env = TestEnv::on_server(&server, "lost slot").await?;
+        env.set("recover.auto", "false");
         env.program = env.program.clone().set("quarantine.scope", "halt");
         let mut relay = env.start_relay().await?;
         // An undeliverable event pauses the relay and keeps the slot from advancing.

@@ -167,6 +167,7 @@ async fn a_logical_message_is_rolled_back_with_a_large_savepoint() -> Result<()>
 #[tokio::test]
 async fn a_command_keeps_waiting_for_an_unconfirmed_event_across_a_fallback() -> Result<()> {
     let mut env = setup("decide and switch").await?;
+    env.set("quarantine.auto_retry", "false");
     let broker = Link::start(env.scope.addresses().rabbitmq_port, Protocol::Amqp)?;
     env.program = env.program.clone().set("rabbitmq.url", broker.through(&env.scope.amqp_url()));
     env.set("retry.attempts", "1");

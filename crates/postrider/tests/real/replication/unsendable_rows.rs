@@ -65,7 +65,8 @@ async fn unroutable_before_unsendable(test: &str) -> Result<TestEnv> {
 /// The fix advances the slot past all earlier events, so they must be delivered or quarantined first.
 #[tokio::test]
 async fn fix_is_printed_only_after_earlier_events_are_complete() -> Result<()> {
-    let env = unroutable_before_unsendable("settled first").await?;
+    let mut env = unroutable_before_unsendable("settled first").await?;
+    env.set("quarantine.auto_retry", "false");
     let program = env.program.clone().set("retry.attempts", "2").set("retry.first_ms", "1000");
     let mut relay = RelayProcess::start(&program)?;
     let error =
@@ -127,7 +128,8 @@ async fn second_relay_stays_on_standby_while_the_first_waits() -> Result<()> {
 /// with SQL anyway must not affect a relay that keeps running.
 #[tokio::test]
 async fn slot_advance_is_refused_while_earlier_events_are_outstanding() -> Result<()> {
-    let env = unroutable_before_unsendable("early").await?;
+    let mut env = unroutable_before_unsendable("early").await?;
+    env.set("recover.auto", "false");
     let mut relay = RelayProcess::start(&env.program.clone().set("retry.first_ms", "5000"))?;
     relay.wait_log("delivering all earlier events first", LIMIT).await?;
     let (found, _) = expect(&env.program, "doctor", 1).await?;

@@ -13,8 +13,7 @@ const ADD_TENANT: &str =
 const BOTH: &str = "postrider.outbox,public.tenant";
 
 async fn with_wal_relay(test: &str) -> Result<TestEnv> {
-    let mut env = TestEnv::uninitialized(Scope::shared(test).await?).await?;
-    env.set("postgres.report_every_ms", "100");
+    let env = TestEnv::uninitialized(Scope::shared(test).await?).await?;
     expect(&env.admin, "init --source wal", 0).await?;
     env.grant().await?;
     env.execute(&format!("{ADD_TENANT}; alter publication {} add table tenant", env.name())).await?;
@@ -47,6 +46,7 @@ async fn the_printed_fix_moves_the_standard_outbox_without_a_second_relay() -> R
 #[tokio::test]
 async fn a_relay_with_other_routes_leaves_an_added_table_alone_and_init_says_so() -> Result<()> {
     let mut env = with_wal_relay("other routes").await?;
+    env.set("recover.auto", "false");
     let mut relay = env.start_relay().await?;
     env.set("outbox.table", BOTH);
     env.set("rabbitmq.routing_key", "{table}.{event_type}");

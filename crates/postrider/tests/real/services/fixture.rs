@@ -31,8 +31,7 @@ impl<'a> Service<'a> {
             .into_iter()
             .fold(env.admin.clone(), |program, key| program.set(key, &name))
             .set("outbox.table", table)
-            .set("outbox.due", "due")
-            .set("postgres.report_every_ms", "100");
+            .set("outbox.due", "due");
         Ok(Self { env, table, name, admin, queue })
     }
 
@@ -43,7 +42,7 @@ impl<'a> Service<'a> {
         let (Self { name, table, .. }, password) = (self, postgres::fast_password("relay-secret"));
         self.env
             .execute(&format!(
-                "create role {name} login password '{password}' in role postrider_operator;
+                "create role {name} login password '{password}' in role OPERATOR_ROLE;
                  grant select, delete on {table} to {name}"
             ))
             .await?;

@@ -11,12 +11,11 @@ const NOT_READ: &str = "does not read public.tenant";
 
 /// A database with an empty table `tenant`, which the environment's own configuration does not list.
 async fn with_tenant(test: &str, source: Source) -> Result<TestEnv> {
-    let mut env = TestEnv::uninitialized(Scope::shared(test).await?).await?;
-    env.set("postgres.report_every_ms", "100");
+    let env = TestEnv::uninitialized(Scope::shared(test).await?).await?;
     expect(&env.admin, &format!("init --source {source}"), 0).await?;
     env.execute("create table tenant (like postrider.outbox including all, region text); alter table tenant drop due_at").await?;
     env.grant().await?;
-    env.execute("grant select on tenant to postrider_relay").await?;
+    env.execute("grant select on tenant to RELAY_ROLE").await?;
     if source == Source::Wal {
         env.execute(&format!("alter publication {} add table tenant", env.name())).await?;
     }
@@ -41,7 +40,8 @@ async fn deliver_one(env: &TestEnv, program: &Program) -> Result<()> {
 
 #[tokio::test]
 async fn the_table_is_named_until_init_completes_its_removal() -> Result<()> {
-    let env = with_tenant("rollback", Source::Wal).await?;
+    let mut env = with_tenant("rollback", Source::Wal).await?;
+    env.set("recover.auto", "false");
     expect(&listing(&env.admin), "init", 0).await?;
     deliver_one(&env, &listing(&env.program)).await?;
     let mut relay = env.start_relay().await?;
@@ -67,8 +67,7 @@ async fn the_table_is_named_until_init_completes_its_removal() -> Result<()> {
 
 #[tokio::test]
 async fn an_automatic_recovery_neither_sends_nor_hides_a_table_that_is_not_read() -> Result<()> {
-    let mut env = with_tenant("rollback and lost slot", Source::Wal).await?;
-    env.set("recover.auto", "true");
+    let env = with_tenant("rollback and lost slot", Source::Wal).await?;
     let mut relay = env.start_relay().await?;
     expect_notice(&listing(&env.admin).set("message.format", "envelope"), "init", 0, NOT_READ).await?;
     relay.expect_drain().await?;
@@ -85,8 +84,7 @@ async fn an_automatic_recovery_neither_sends_nor_hides_a_table_that_is_not_read(
 
 #[tokio::test]
 async fn an_automatic_recovery_opens_no_gap_for_an_added_table() -> Result<()> {
-    let mut env = with_tenant("added and lost slot", Source::Wal).await?;
-    env.set("recover.auto", "true");
+    let env = with_tenant("added and lost slot", Source::Wal).await?;
     expect(&listing(&env.admin), "init", 0).await?;
     deliver_one(&env, &env.program).await?;
     expect(&env.admin, "slot drop --yes", 0).await?;

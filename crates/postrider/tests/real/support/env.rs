@@ -52,9 +52,7 @@ impl TestEnv {
         Self::connect(testenv::TestEnv::new(scope, BINARY).await?).await
     }
 
-    pub(crate) async fn connect(mut base: testenv::TestEnv) -> Result<Self> {
-        // Many tests wait for the next publication check or status update.
-        base.program = base.program.set("postgres.report_every_ms", "100");
+    pub(crate) async fn connect(base: testenv::TestEnv) -> Result<Self> {
         let sql = base.sql().await?;
         Ok(Self { base, sql })
     }
@@ -81,6 +79,13 @@ impl TestEnv {
         Self::uninitialized(Scope::create(with_shared_broker(server).await?, test).await?).await
     }
 
+    /// Like [`Self::uninitialized_on`], but the database shares the standard roles with the server's other databases.
+    pub(crate) async fn sharing_roles_on(server: &Postgres, test: &str) -> Result<Self> {
+        let mut scope = Scope::create(with_shared_broker(server).await?, test).await?;
+        scope.share_roles().await?;
+        Self::uninitialized(scope).await
+    }
+
     /// Like [`Self::uninitialized`], but with an existing queue.
     pub(crate) async fn with_queue(scope: Scope, queue: Queue) -> Result<Self> {
         Self::connect(testenv::TestEnv::without_objects(scope, BINARY, queue)).await
@@ -99,10 +104,9 @@ impl TestEnv {
         Ok(env)
     }
 
-    /// Sets a configuration key for both the relay and the administrator's commands.
+    /// Calls [`testenv::TestEnv::set`]. Through `DerefMut`, the arguments could not borrow from `self`.
     pub(crate) fn set(&mut self, key: &str, value: &str) {
-        self.admin = self.admin.clone().set(key, value);
-        self.program = self.program.clone().set(key, value);
+        self.base.set(key, value);
     }
 
     /// The server's major version.
@@ -117,14 +121,21 @@ impl TestEnv {
         Ok(relay)
     }
 
-    /// Runs statements as an administrator.
+    /// Replaces placeholders such as `RELAY_ROLE` with the names of this database's roles.
+    pub(crate) fn with_roles(&self, text: &str) -> String {
+        self.scope.roles().fill(text)
+    }
+
+    /// Runs statements as an administrator. They may contain the placeholders of [`Self::with_roles`].
     pub(crate) async fn execute(&self, statements: &str) -> Result<()> {
-        self.sql.batch_execute(statements).await.with_context(|| format!("execute {statements}"))
+        let statements = self.with_roles(statements);
+        self.sql.batch_execute(&statements).await.with_context(|| format!("execute {statements}"))
     }
 
     /// Runs a query that returns a single text value.
     pub(crate) async fn text(&self, query: &str) -> Result<String> {
-        let row = self.sql.query_one(query, &[]).await.with_context(|| format!("run {query}"))?;
+        let query = self.with_roles(query);
+        let row = self.sql.query_one(&query, &[]).await.with_context(|| format!("run {query}"))?;
         Ok(row.get(0))
     }
 

@@ -89,9 +89,9 @@ impl Fault {
             Fault::NoRelay => "both relays are killed",
             Fault::FrozenWalsender => "the walsender is frozen",
             Fault::SlowServer => "the server sends two events a second",
-            Fault::Gap => "the outbox leaves the publication and rejoins it",
+            Fault::Gap => "the outbox leaves the publication and rejoins it, with recover.auto off",
             Fault::StalledDeployment => "init adds a table with other settings, and no relay follows",
-            Fault::LostSlot => "the slot is dropped, with recover.auto on",
+            Fault::LostSlot => "the slot is dropped",
             Fault::Replay => "all events are replayed twice",
             Fault::HandlerFails => "a consumer's handler always fails for some events",
             Fault::AbandonedMessages => "a consumer defers messages and then ends",
@@ -176,6 +176,10 @@ impl Fault {
                 Ok(env.sql().await?.batch_execute(LARGE_EVENTS).await?)
             }
             Fault::Gap => {
+                fixture.env.program = env.program.clone().set("recover.auto", "false");
+                fixture.kill_relays().await?;
+                fixture.start().await?;
+                let env = &fixture.env;
                 let alter = format!("alter publication {}", env.name());
                 let rejoin =
                     format!("{alter} drop table postrider.outbox; {alter} add table postrider.outbox");
@@ -191,10 +195,7 @@ impl Fault {
                 let next = env.admin.clone().set("outbox.table", "postrider.outbox,tenant");
                 next.set("message.format", "envelope").expect(&["init"]).await.map(drop)
             }
-            Fault::LostSlot => {
-                fixture.env.program = fixture.env.program.clone().set("recover.auto", "true");
-                with_relays_stopped(fixture, &["slot", "drop", "--yes"]).await
-            }
+            Fault::LostSlot => with_relays_stopped(fixture, &["slot", "drop", "--yes"]).await,
             Fault::Replay => {
                 let sql = env.sql().await?;
                 let since = sql.query_one("select now()::text", &[]).await?.get::<_, String>(0);
@@ -210,8 +211,7 @@ impl Fault {
             Fault::AbandonedMessages => Ok(env.sql().await?.batch_execute(ABANDONED_MESSAGES).await?),
             Fault::PollingBacklog => {
                 // The canary needs the WAL.
-                fixture.env.program =
-                    fixture.env.program.clone().set("canary.every_s", "0").set("recover.auto", "false");
+                fixture.env.program = fixture.env.program.clone().set("canary.every_s", "0");
                 fixture.kill_relays().await?;
                 fixture.start().await?;
                 fixture.env.admin.expect(&["init", "--source", "polling"]).await?;
@@ -243,8 +243,12 @@ impl Fault {
             Fault::BrokerBlocked | Fault::PollingBacklog => fixture.pair.rabbitmq.unblock().await,
             Fault::NoBinding => {
                 env.queue.bind(env.name(), "#").await?;
-                fixture.active_relay()?.wait_ready(LIMIT).await?;
-                fixture.env.admin.expect(&["quarantine", "retry", "--all"]).await.map(drop)
+                let relay = fixture.active_relay()?;
+                relay.wait_ready(LIMIT).await?;
+                eventually("the automatic retry to empty the quarantine", LIMIT, async || {
+                    Ok((relay.metric("postrider_quarantine_events").await? < 1.0).then_some(()))
+                })
+                .await
             }
             Fault::NoStandby | Fault::NoRelay => fixture.start().await,
             Fault::FrozenWalsender => signal_walsender(fixture, Signal::SIGCONT).await,
@@ -252,7 +256,10 @@ impl Fault {
                 fixture.link.rate(None);
                 Ok(())
             }
-            Fault::Gap => with_relays_stopped(fixture, &["recover"]).await,
+            Fault::Gap => {
+                fixture.env.program = env.program.clone().unset("recover.auto");
+                with_relays_stopped(fixture, &["recover"]).await
+            }
             Fault::StalledDeployment => env.admin.expect(&["init"]).await.map(drop),
             Fault::LostSlot | Fault::Replay => Ok(()),
             Fault::AbandonedMessages => env

@@ -51,8 +51,7 @@ impl Fixture {
             Addresses { postgres_port, rabbitmq_port: balancer.port, ctl: brokers.node().ctl().clone() };
         let scope = Scope::create(addresses, "failover").await?;
         let queue = Queue::bound(&scope.amqp_url(), scope.name(), QueueKind::Quorum, scope.name()).await?;
-        let mut env = TestEnv::without_objects(scope, binary, queue);
-        env.use_defaults();
+        let env = TestEnv::without_objects(scope, binary, queue);
         // Patroni does not copy slots that use PostgreSQL's own failover option.
         env.admin.expect(&["init", "--no-failover"]).await?;
         env.grant().await?;

@@ -70,10 +70,10 @@ async fn a_missing_grant_on_the_receipts_is_reported_and_loses_none() -> Result<
     env.set("outbox.due", "due");
     env.set("outbox.only", "live=true");
     set_up(&env).await?;
-    env.execute("revoke all on postrider.receipt from postrider_relay").await?;
+    env.execute("revoke all on postrider.receipt from RELAY_ROLE").await?;
     ensure!(expect(&env.program, "doctor", 1).await?.0.contains("grant insert on postrider.receipt"));
     let mut relay = env.start_relay().await?;
-    let grant = "grant select, insert, update, delete on postrider.receipt to postrider_relay";
+    let grant = &env.with_roles("grant select, insert, update, delete on postrider.receipt to RELAY_ROLE");
     relay.wait_log(grant, LIMIT).await?;
     expect(&env.admin, "scheduled send --all", 0).await?;
     // An inference would mark the filtered row.
@@ -93,9 +93,9 @@ async fn a_standby_is_not_ready_without_the_grant_on_the_receipts() -> Result<()
     use_status(&mut env);
     set_up(&env).await?;
     let _active = env.start_relay().await?;
-    env.execute("revoke insert on postrider.receipt from postrider_relay").await?;
+    env.execute("revoke insert on postrider.receipt from RELAY_ROLE").await?;
     let mut standby = RelayProcess::start(&env.program)?;
-    let grant = "grant select, insert, update, delete on postrider.receipt to postrider_relay";
+    let grant = &env.with_roles("grant select, insert, update, delete on postrider.receipt to RELAY_ROLE");
     standby.wait_log("this standby could not take over", LIMIT).await?;
     standby.wait_log(grant, LIMIT).await?;
     standby.wait_reason("postgres", LIMIT).await?;

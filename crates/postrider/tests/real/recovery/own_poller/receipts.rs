@@ -206,7 +206,7 @@ async fn doctor_names_what_an_unusual_key_or_a_local_time_needs() -> Result<()> 
     let relay = env.start_relay().await?;
     env.execute("insert into events values (1)").await?;
     relay.wait_log("grant usage on schema extensions", LIMIT).await?;
-    env.execute("grant usage on schema extensions to postrider_relay").await?;
+    env.execute("grant usage on schema extensions to RELAY_ROLE").await?;
     wait_ids(&env, "events where sent_at is not null", "0 1").await
 }
 

@@ -44,6 +44,7 @@ impl Reader {
             if language == "sql" {
                 // This gives the role its password.
                 self.env.grant().await?;
+                let block = block.replace("postrider_relay", self.env.scope.roles().relay());
                 self.owner.batch_execute(&block).await?;
                 continue;
             }
@@ -102,12 +103,7 @@ async fn create_owner(env: &mut TestEnv) -> Result<Sql> {
         .await?;
     }
     if env.postgres_version().await? < 16 {
-        // Another test on this server may have created the role.
-        env.execute(
-            "do $$ begin create role postrider_relay login replication;
-             exception when duplicate_object or unique_violation then end $$",
-        )
-        .await?;
+        env.execute("create role RELAY_ROLE login replication").await?;
     }
     let url = env.scope.postgres_url(&role, "relay-secret");
     env.admin = env.admin.clone().set("postgres.url", &url);

@@ -35,7 +35,7 @@ async fn savepoints_cause_no_fallback_after_the_sql_connection_was_lost() -> Res
     let (_server, env) = setup_alone("lost connection").await?;
     let (mut relay, job) = (env.start_relay().await?, env.sql().await?);
     let terminate = "select pg_terminate_backend(pid, 60000) from pg_stat_activity
-        where datname = current_database() and usename = 'postrider_relay' and backend_type = 'client backend'";
+        where datname = current_database() and usename = 'RELAY_ROLE' and backend_type = 'client backend'";
     let (lost, kept, rows) = (events(1, "lost"), events(1, "kept"), bulk(2000));
     for is_replaced in [true, false] {
         job.batch_execute(&format!("begin; savepoint s; {lost} {rows}")).await?;
