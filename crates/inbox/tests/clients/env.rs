@@ -283,7 +283,10 @@ pub(crate) fn text_header(name: &str, value: &str) -> (String, Value) {
 }
 
 async fn new_scope(servers: Addresses, test: &str) -> Result<Scope> {
-    Scope::with_schema(servers, test, &[INBOX_SQL, SCHEMA].concat()).await
+    let mut scope = Scope::with_schema(servers, test, &[INBOX_SQL, SCHEMA].concat()).await?;
+    // Each copy of the template has its role `postrider_consumer`, and must keep that if a test installs the schema again.
+    scope.share_roles().await?;
+    Ok(scope)
 }
 
 pub(crate) async fn shared_servers() -> Result<Addresses> {

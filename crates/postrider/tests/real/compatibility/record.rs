@@ -18,7 +18,10 @@ pub(super) async fn if_requested() -> Result<()> {
     let Ok(revision) = std::env::var("RECORD_RELEASE") else { return Ok(()) };
     let binary = std::env::var("RECORD_BINARY").context("read RECORD_BINARY")?;
     let empty_database = async || {
-        let mut env = TestEnv::uninitialized(Scope::shared("record").await?).await?;
+        // A dump must name the standard roles.
+        let mut scope = Scope::shared("record").await?;
+        scope.share_roles().await?;
+        let mut env = TestEnv::uninitialized(scope).await?;
         env.base = testenv::TestEnv::without_objects(env.scope.clone(), &binary, env.queue.clone());
         anyhow::Ok(env)
     };

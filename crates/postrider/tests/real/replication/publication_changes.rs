@@ -69,7 +69,7 @@ const ALTERATIONS: [Alteration; 6] = [
 ];
 
 async fn check(alteration: &Alteration) -> Result<()> {
-    let mut env = TestEnv::new(alteration.what).await?;
+    let env = TestEnv::new(alteration.what).await?;
     // Row filters and column lists were added in PostgreSQL 15.
     if ["row filter", "column list"].contains(&alteration.what) && env.postgres_version().await? < 15 {
         return Ok(());
