@@ -60,10 +60,11 @@ fn tests(arguments: &TestArgs) -> Result<()> {
     }
 }
 
-/// Also installs the current servers, so that a missing micromamba is reported now.
+/// Also installs the current servers and the next RabbitMQ, so that a failure to obtain one is reported now.
 fn everything(yes: bool) -> Result<()> {
     interactive::servers_and_languages(yes)?;
     let current: Versions = "current".parse()?;
     current.postgres_bin()?;
-    current.rabbitmq_bin().map(drop)
+    current.rabbitmq_bin()?;
+    provision::versions::rabbitmq(provision::versions::NEXT_RABBITMQ).map(drop)
 }

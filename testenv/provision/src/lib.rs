@@ -44,7 +44,7 @@ pub const EXPORTER: &str = "prometheus-postgres-exporter";
 const POSTGRES_PACKAGE: &str = "postgresql";
 const RABBITMQ_PACKAGE: &str = "rabbitmq-server";
 /// The system packages that the second test tier needs.
-const SECOND_TIER: [Tool; 3] = [Tool::RUBY, Tool::PGPOOL, Tool::NETWORK];
+const SECOND_TIER: [Tool; 4] = [Tool::RUBY, Tool::PGPOOL, Tool::NETWORK, Tool::PATCHELF];
 
 /// Where servers come from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,7 +1,7 @@
 //! Unpacks servers from Debian unstable and experimental, which have new versions before conda-forge does.
 //!
-//! A server is unpacked with all its libraries, including the C library. These suites change daily, so neither test
-//! tier may depend on them.
+//! A server is unpacked with all its libraries, including the C library. These suites change daily, so CI uses them only
+//! for the tests of RabbitMQ's permissions.
 
 use std::path::{Path, PathBuf};
 
@@ -25,7 +25,7 @@ pub(crate) fn postgres(major: u32) -> Result<PathBuf> {
     Ok(prefix.join(bin))
 }
 
-/// The script directory of a RabbitMQ release series.
+/// The script directory of a RabbitMQ release series, or of its successor once Debian has replaced it.
 pub(crate) fn rabbitmq(version: &str) -> Result<PathBuf> {
     let prefix = cache::installation(CACHE, &format!("rabbitmq-server-{version}"), |prefix| {
         download(prefix, "rabbitmq-server", &format!("rabbitmq-server={version}.*"))?;
@@ -48,6 +48,9 @@ fn download(prefix: &Path, source: &str, request: &str) -> Result<()> {
     let mut apt = PrivateApt::new(prefix)?;
     apt.use_sources(&suites.concat(), &preferences)?;
     apt.update()?;
-    let packages = apt.resolve(&[request])?;
+    let packages = apt.resolve(&[request]).or_else(|error| {
+        eprintln!("warning: failed to {error:#}; trying Debian's latest {source}");
+        apt.resolve(&[source])
+    })?;
     apt.unpack(&packages)
 }

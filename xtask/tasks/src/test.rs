@@ -4,6 +4,7 @@ mod binaries;
 mod checks;
 mod demo;
 mod libtest;
+mod permissions;
 mod phases;
 mod plain;
 mod plan;
@@ -77,10 +78,11 @@ pub(crate) async fn run(root: &Path, arguments: TestArgs) -> Result<ExitCode> {
     if let Err(error) = polling::check_lists(&binaries) {
         report.fail("polling test lists", &error.to_string());
     }
-    if targets == Targets::All
-        && let Err(error) = weekly::check_list(&plan::all_labels(&binaries))
-    {
-        report.fail("weekly test list", &error.to_string());
+    if targets == Targets::All {
+        let labels = plan::all_labels(&binaries);
+        if let Err(error) = weekly::check_list(&labels).and_then(|()| permissions::check_list(&labels)) {
+            report.fail("test lists", &error.to_string());
+        }
     }
     let jobs = plan::jobs(&binaries, &selection, workers::count());
     ensure!(

@@ -61,6 +61,10 @@ fn run_process(job: &Job<'_>, threads: usize, shared_pair: Option<&Path>, report
     }
     if job.group == Group::CurrentServers {
         command.env(versions::VARIABLE, "current").env_remove(pair::SHARED);
+    } else if job.group == Group::NextBroker {
+        command
+            .env(versions::VARIABLE, format!("rabbitmq={}", versions::NEXT_RABBITMQ))
+            .env_remove(pair::SHARED);
     } else if job.group == Group::FirstTier && Versions::selected().ok() == Some(Versions::default()) {
         command.env(FIRST_TIER, "1");
     }

@@ -6,8 +6,8 @@
 //! | `versioned` | Runs again in the second tier, on the current server versions |
 //! | `faults` | Breaks private servers, so it runs in a separate process |
 //!
-//! [`super::polling`] lists the tests that also run with the polling source, and [`super::weekly`] lists the tests
-//! that do not run in CI.
+//! [`super::polling`] lists the tests that also run with the polling source, [`super::permissions`] those that also run
+//! on the newest RabbitMQ, and [`super::weekly`] those that do not run in CI.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -15,7 +15,7 @@ use std::collections::BTreeMap;
 use testenv::Source;
 
 use super::binaries::{SECOND_TIER, TestBinary};
-use super::{plain, polling, weekly};
+use super::{permissions, plain, polling, weekly};
 
 /// This number divided by the number of workers is the highest cost of a job. A larger job would still be running after
 /// the other workers have finished, and smaller ones would spend too much time on starting servers.
@@ -53,6 +53,8 @@ pub(super) enum Group {
     SecondTier,
     /// The second tier's repetition of version-sensitive tests.
     CurrentServers,
+    /// The second tier's repetition of the tests of permissions.
+    NextBroker,
     /// Tests that both sources share, run with polling.
     Polling,
 }
@@ -70,6 +72,7 @@ impl Job<'_> {
     pub(super) fn label(&self, test: &str) -> String {
         let suffix = match self.group {
             Group::CurrentServers => " [current servers]",
+            Group::NextBroker => " [next broker]",
             Group::Polling => " [polling]",
             Group::Plain | Group::FirstTier | Group::SecondTier => "",
         };
@@ -116,6 +119,11 @@ pub(super) fn jobs<'a>(binaries: &'a [TestBinary], selection: &Selection, worker
             for (group, applies, is_second) in [
                 (own, wal, extended),
                 (Group::CurrentServers, wal && selection.repeat_versioned && is_in("versioned"), true),
+                (
+                    Group::NextBroker,
+                    wal && selection.repeat_versioned && permissions::contains(&binary.label(test)),
+                    true,
+                ),
                 (Group::Polling, polled, wal || extended),
             ] {
                 let job = Job { binary, group, faults, tests: Vec::new() };
