@@ -11,6 +11,8 @@ pub const LIMIT: Duration = Duration::from_secs(180);
 
 /// The initial and maximum polling intervals. The interval grows to limit the load on the servers.
 const PAUSES: [Duration; 2] = [Duration::from_millis(20), Duration::from_millis(100)];
+/// A pause also lasts as long as the poll before it, up to this limit. Polls that run a command would otherwise use most of a core.
+const LONGEST_PAUSE: Duration = Duration::from_millis(500);
 
 /// Calls `poll` until it returns a value or an error. `what` describes the condition in the timeout error.
 pub async fn eventually<T>(
@@ -21,13 +23,14 @@ pub async fn eventually<T>(
     let end = Instant::now() + limit;
     let [mut pause, longest] = PAUSES;
     loop {
+        let started = Instant::now();
         if let Some(found) = poll().await? {
             return Ok(found);
         }
         if Instant::now() >= end {
             bail!("wait for {what}: not within {limit:?}");
         }
-        sleep(pause).await;
+        sleep(pause.max(started.elapsed().min(LONGEST_PAUSE))).await;
         pause = longest.min(pause * 5 / 4);
     }
 }

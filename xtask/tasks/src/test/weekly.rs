@@ -22,6 +22,22 @@ const WEEKLY: &[&str] = &[
     "postrider/faults relay::spilling::a_request* [polling]",
     "postrider/faults relay::spilling::reading_pauses* [polling]",
     "postrider/faults postgres::outages::survives_a_cut* [polling]",
+    // These entries repeat tests of marking with polling. CI runs all of them with the WAL source. With polling, it marks, deletes
+    // and prunes rows, holds an acknowledgement back for a receipt, and replaces one poller.
+    "postrider/real recovery::own_poller::changed_rows::* [polling]",
+    "postrider/real recovery::own_poller::failing_marks::* [polling]",
+    "postrider/real recovery::own_poller::migrations::* [polling]",
+    "postrider/real recovery::own_poller::partitions::* [polling]",
+    "postrider/real recovery::own_poller::preparation::* [polling]",
+    "postrider/real recovery::own_poller::receipts::a_* [polling]",
+    "postrider/real recovery::own_poller::receipts::doctor_* [polling]",
+    "postrider/real recovery::own_poller::receipts::marking_* [polling]",
+    "postrider/real recovery::own_poller::scenario::a_poller_that_sets* [polling]",
+    // These tests complete the work that is stored in the dumps of most releases. CI upgrades every dump, and completes the work
+    // of four releases.
+    "postrider/real compatibility::extended::more_",
+    // CI follows the deployment page on the newest RabbitMQ, which checks more permissions than the default one.
+    "postrider/real consumers::deployment::*_as_printed",
     // These tests are slow to repeat on the current server versions. CI runs them on the default servers.
     "postrider/real cli::getting_started::* [current servers]",
     "postrider/real doctor::* [current servers]",

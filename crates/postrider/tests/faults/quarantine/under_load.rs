@@ -1,12 +1,12 @@
-//! Among 10,000 valid events, only the undeliverable ones and their followers are quarantined.
+//! Among thousands of valid events, only the undeliverable ones and their followers are quarantined.
 
 use anyhow::{Context as _, Result, ensure};
 use testenv::writer::Backlog;
 
-use crate::support::{EXIT_LIMIT, LIMIT, Options, Scenario, TestEvent, run_scenario};
+use crate::support::{EXIT_LIMIT, LIMIT, Options, Scenario, TestEvent, run_scenario, size};
 
-/// The number of batches of valid events. Each is followed by one undeliverable event of every kind.
-const PARTS: i64 = 5;
+/// The valid events of a batch. Each batch is followed by one undeliverable event of every kind.
+const BATCH: usize = 2000;
 
 /// Writes one undeliverable event of each kind with a follower. Returns the ids and expected reasons.
 async fn write_poison(scenario: &Scenario, part: i64) -> Result<Vec<(String, &'static str)>> {
@@ -44,9 +44,10 @@ async fn only_undeliverable_events_and_followers_are_quarantined() -> Result<()>
         scenario.start_relay().await?;
         let connection = scenario.connections().await?;
         let mut poison = Vec::new();
-        for part in 0..PARTS {
+        let parts = i64::from(size(2, 5));
+        for part in 0..parts {
             // The last batch uses large transactions.
-            let [transactions, events] = if part == PARTS - 1 { [20, 100] } else { [500, 4] };
+            let [transactions, events] = if part == parts - 1 { [20, 100] } else { [500, 4] };
             let good = Backlog { transactions, events, orders: 200, ..Backlog::default() };
             scenario.env.write_backlog(&good).await?;
             poison.extend(write_poison(scenario, part).await?);
@@ -63,7 +64,7 @@ async fn only_undeliverable_events_and_followers_are_quarantined() -> Result<()>
         let (verdict, _) = scenario.run_oracle(&ids, LIMIT).await?;
         verdict.expect_clean()?;
         ensure!(
-            verdict.delivered == 10_000 && verdict.duplicates == 0,
+            verdict.delivered == BATCH * usize::try_from(parts)? && verdict.duplicates == 0,
             "expected each valid event once:\n{verdict}"
         );
         ensure!(

@@ -6,10 +6,9 @@ use std::path::Path;
 use anyhow::{Context as _, Result, ensure};
 use testenv::{Postgres, PostgresOptions, eventually};
 
+use super::releases::Releases;
 use super::scenario::{self, wait_states};
-use super::{
-    RELEASES, configuration, deferred, dumps, expect_entries, is_supported, releases, releases_with, waiting,
-};
+use super::{RELEASES, configuration, deferred, dumps, expect_entries, is_supported, waiting};
 use crate::support::{LIMIT, TestEnv, command, expect, expect_fatal_error};
 
 /// Relations, columns, indexes, function definitions, comments and privileges of the schema.
@@ -181,11 +180,42 @@ async fn expect_gap_detection(env: &TestEnv) -> Result<()> {
     Ok(())
 }
 
+/// The tests that begin with `more_` also complete the stored work of these releases.
+#[tokio::test]
+async fn the_dumps_of_all_other_releases_are_upgraded() -> Result<()> {
+    let (server, fresh) = fresh_installation().await?;
+    for release in Releases::Between.with("database.dump")? {
+        println!("{}", release.display());
+        let env = restore(&server, &release).await?;
+        for command in ["init", "init --inbox"] {
+            expect(&env.admin, command, 0).await?;
+        }
+        env.execute(ALTER_OUTBOX).await?;
+        expect_same_definitions(&env, &fresh).await?;
+    }
+    for release in Releases::Between.with("polling.dump")? {
+        println!("{}, polling", release.display());
+        let env = load(&server, &release, "polling.dump").await?;
+        expect(&env.admin, "init", 0).await?;
+        assert!(has_gaps(&env).await?);
+    }
+    Ok(())
+}
+
 #[tokio::test]
 async fn stored_data_is_completed_before_and_after_init() -> Result<()> {
+    complete_stored_data(Releases::Outermost).await
+}
+
+#[tokio::test]
+async fn more_stored_data_is_completed_before_and_after_init() -> Result<()> {
+    complete_stored_data(Releases::Between).await
+}
+
+async fn complete_stored_data(releases: Releases) -> Result<()> {
     let (server, fresh) = fresh_installation().await?;
     let mut with_deferred = 0;
-    for release in releases()? {
+    for release in releases.with("database.dump")? {
         for upgrade_first in upgrade_orders(&release).iter().copied() {
             println!("{}, upgraded first: {upgrade_first}", release.display());
             let env = restore(&server, &release).await?;
@@ -216,12 +246,21 @@ async fn stored_data_is_completed_before_and_after_init() -> Result<()> {
 
 #[tokio::test]
 async fn pending_polled_events_and_an_open_gap_survive_an_upgrade() -> Result<()> {
+    complete_polled_events(Releases::Outermost).await
+}
+
+#[tokio::test]
+async fn more_pending_polled_events_and_an_open_gap_survive_an_upgrade() -> Result<()> {
+    complete_polled_events(Releases::Between).await
+}
+
+async fn complete_polled_events(releases: Releases) -> Result<()> {
     let (server, _) = fresh_installation().await?;
     let fresh = empty_database(&server).await?;
     expect(&fresh.admin, "init --roles --source polling", 0).await?;
     let interface = scenario::run_polling(&fresh, true).await?;
     expect_entries("polling-interface.txt", &interface)?;
-    for release in releases_with("polling.dump")? {
+    for release in releases.with("polling.dump")? {
         for upgrade_first in upgrade_orders(&release).iter().copied() {
             println!("{}, upgraded first: {upgrade_first}", release.display());
             let mut env = load(&server, &release, "polling.dump").await?;
@@ -256,10 +295,19 @@ async fn pending_polled_events_and_an_open_gap_survive_an_upgrade() -> Result<()
 
 #[tokio::test]
 async fn timers_and_spilled_scheduled_and_cancelled_events_survive_an_upgrade() -> Result<()> {
+    complete_waiting_events(Releases::Outermost).await
+}
+
+#[tokio::test]
+async fn more_timers_and_spilled_scheduled_and_cancelled_events_survive_an_upgrade() -> Result<()> {
+    complete_waiting_events(Releases::Between).await
+}
+
+async fn complete_waiting_events(releases: Releases) -> Result<()> {
     let (server, _) = fresh_installation().await?;
     let (mut with_timers, mut with_erasure) = (0, 0);
     // Every release that can schedule events can also poll.
-    for release in releases_with("polling.dump")? {
+    for release in releases.with("polling.dump")? {
         let orders = upgrade_orders(&release).iter();
         for (polling, upgrade_first) in orders.flat_map(|first| [(false, *first), (true, *first)]) {
             println!("{}, polling: {polling}, upgraded first: {upgrade_first}", release.display());

@@ -35,6 +35,29 @@ pub(crate) fn releases_with(file: &str) -> Result<Vec<PathBuf>> {
     Ok(folders)
 }
 
+/// Which releases a test takes.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Releases {
+    /// The oldest and the latest release of those that need `init` first, and of those that do not.
+    Outermost,
+    /// All others.
+    Between,
+}
+
+impl Releases {
+    /// The selected releases whose recording includes the dump `file`.
+    pub(super) fn with(self, file: &str) -> Result<Vec<PathBuf>> {
+        let all = releases_with(file)?;
+        let groups = all.chunk_by(|left, right| is_supported(left) == is_supported(right));
+        let outermost: Vec<_> = groups.flat_map(|group| [group.first(), group.last()]).flatten().collect();
+        Ok(all
+            .iter()
+            .filter(|release| outermost.contains(release) == (self == Self::Outermost))
+            .cloned()
+            .collect())
+    }
+}
+
 /// The path of one of a release's configuration files. It is in an earlier release's folder if it has not changed since.
 pub(crate) fn configuration(release: &Path, file: &str) -> Result<PathBuf> {
     let earlier = releases()?.into_iter().rev().skip_while(|folder| folder != release);
