@@ -6,10 +6,9 @@ use std::path::Path;
 use anyhow::{Context as _, Result, ensure};
 use testenv::{Postgres, PostgresOptions, eventually};
 
+use super::releases::Releases;
 use super::scenario::{self, wait_states};
-use super::{
-    RELEASES, configuration, deferred, dumps, expect_entries, is_supported, releases, releases_with, waiting,
-};
+use super::{RELEASES, configuration, deferred, dumps, expect_entries, is_supported, waiting};
 use crate::support::{LIMIT, TestEnv, command, expect, expect_fatal_error};
 
 /// Relations, columns, indexes, function definitions, comments and privileges of the schema.
@@ -45,7 +44,8 @@ async fn expect_same_definitions(left: &TestEnv, right: &TestEnv) -> Result<()> 
 }
 
 async fn empty_database(server: &Postgres) -> Result<TestEnv> {
-    TestEnv::uninitialized_on(server, "upgrade").await
+    // The recorded dumps name the standard roles, and one server takes all of them.
+    TestEnv::sharing_roles_on(server, "upgrade").await
 }
 
 /// Starts a server without any roles, and installs everything with the binary alone.
@@ -54,7 +54,7 @@ async fn fresh_installation() -> Result<(Postgres, TestEnv)> {
     let env = empty_database(&server).await?;
     expect(&env.admin, "init --roles", 0).await?;
     expect(&env.admin, "init --inbox", 0).await?;
-    env.execute("alter role postrider_relay password 'relay-secret'").await?;
+    env.execute("alter role RELAY_ROLE password 'relay-secret'").await?;
     Ok((server, env))
 }
 
@@ -77,7 +77,9 @@ async fn load(server: &Postgres, release: &Path, dump: &str) -> Result<TestEnv> 
 /// Loads a release's WAL database. A dump contains no slot, so this creates one after the recorded positions and
 /// points the relay's row and its erasures at this cluster.
 async fn restore(server: &Postgres, release: &Path) -> Result<TestEnv> {
-    let env = load(server, release, "database.dump").await?;
+    let mut env = load(server, release, "database.dump").await?;
+    // The recorded events stay parked until a test retries them.
+    env.set("quarantine.auto_retry", "false");
     let name = env.name();
     let is_behind = "select (pg_current_wal_lsn() <= greatest(
         (select max(greatest(commit_lsn, command_lsn)) from postrider.quarantine),
@@ -119,8 +121,7 @@ async fn complete_stored_work(env: &TestEnv) -> Result<()> {
     )
     .await?;
     wait_states(env, "delivered delivered delivered delivered discarded parked").await?;
-    env.execute("set role postrider_consumer; select postrider.inbox_complete('worker', 'processing', 1)")
-        .await?;
+    env.execute("set role CONSUMER_ROLE; select postrider.inbox_complete('worker', 'processing', 1)").await?;
     for (id, content, verdict) in [
         ("completed", "body", "duplicate"),
         ("completed", "changed", "mismatch"),
@@ -179,11 +180,42 @@ async fn expect_gap_detection(env: &TestEnv) -> Result<()> {
     Ok(())
 }
 
+/// The tests that begin with `more_` also complete the stored work of these releases.
+#[tokio::test]
+async fn the_dumps_of_all_other_releases_are_upgraded() -> Result<()> {
+    let (server, fresh) = fresh_installation().await?;
+    for release in Releases::Between.with("database.dump")? {
+        println!("{}", release.display());
+        let env = restore(&server, &release).await?;
+        for command in ["init", "init --inbox"] {
+            expect(&env.admin, command, 0).await?;
+        }
+        env.execute(ALTER_OUTBOX).await?;
+        expect_same_definitions(&env, &fresh).await?;
+    }
+    for release in Releases::Between.with("polling.dump")? {
+        println!("{}, polling", release.display());
+        let env = load(&server, &release, "polling.dump").await?;
+        expect(&env.admin, "init", 0).await?;
+        assert!(has_gaps(&env).await?);
+    }
+    Ok(())
+}
+
 #[tokio::test]
 async fn stored_data_is_completed_before_and_after_init() -> Result<()> {
+    complete_stored_data(Releases::Outermost).await
+}
+
+#[tokio::test]
+async fn more_stored_data_is_completed_before_and_after_init() -> Result<()> {
+    complete_stored_data(Releases::Between).await
+}
+
+async fn complete_stored_data(releases: Releases) -> Result<()> {
     let (server, fresh) = fresh_installation().await?;
     let mut with_deferred = 0;
-    for release in releases()? {
+    for release in releases.with("database.dump")? {
         for upgrade_first in upgrade_orders(&release).iter().copied() {
             println!("{}, upgraded first: {upgrade_first}", release.display());
             let env = restore(&server, &release).await?;
@@ -214,15 +246,25 @@ async fn stored_data_is_completed_before_and_after_init() -> Result<()> {
 
 #[tokio::test]
 async fn pending_polled_events_and_an_open_gap_survive_an_upgrade() -> Result<()> {
+    complete_polled_events(Releases::Outermost).await
+}
+
+#[tokio::test]
+async fn more_pending_polled_events_and_an_open_gap_survive_an_upgrade() -> Result<()> {
+    complete_polled_events(Releases::Between).await
+}
+
+async fn complete_polled_events(releases: Releases) -> Result<()> {
     let (server, _) = fresh_installation().await?;
     let fresh = empty_database(&server).await?;
     expect(&fresh.admin, "init --roles --source polling", 0).await?;
     let interface = scenario::run_polling(&fresh, true).await?;
     expect_entries("polling-interface.txt", &interface)?;
-    for release in releases_with("polling.dump")? {
+    for release in releases.with("polling.dump")? {
         for upgrade_first in upgrade_orders(&release).iter().copied() {
             println!("{}, upgraded first: {upgrade_first}", release.display());
-            let env = load(&server, &release, "polling.dump").await?;
+            let mut env = load(&server, &release, "polling.dump").await?;
+            env.set("recover.auto", "false");
             if !is_supported(&release) {
                 expect_refusal(&env).await?;
             }
@@ -253,10 +295,19 @@ async fn pending_polled_events_and_an_open_gap_survive_an_upgrade() -> Result<()
 
 #[tokio::test]
 async fn timers_and_spilled_scheduled_and_cancelled_events_survive_an_upgrade() -> Result<()> {
+    complete_waiting_events(Releases::Outermost).await
+}
+
+#[tokio::test]
+async fn more_timers_and_spilled_scheduled_and_cancelled_events_survive_an_upgrade() -> Result<()> {
+    complete_waiting_events(Releases::Between).await
+}
+
+async fn complete_waiting_events(releases: Releases) -> Result<()> {
     let (server, _) = fresh_installation().await?;
     let (mut with_timers, mut with_erasure) = (0, 0);
     // Every release that can schedule events can also poll.
-    for release in releases_with("polling.dump")? {
+    for release in releases.with("polling.dump")? {
         let orders = upgrade_orders(&release).iter();
         for (polling, upgrade_first) in orders.flat_map(|first| [(false, *first), (true, *first)]) {
             println!("{}, polling: {polling}, upgraded first: {upgrade_first}", release.display());
@@ -414,7 +465,7 @@ async fn functions_are_replaced_unless_the_schema_is_newer() -> Result<()> {
 #[tokio::test]
 async fn a_grant_without_effect_is_reported() -> Result<()> {
     let env = TestEnv::new("grants").await?;
-    env.execute("revoke delete on postrider.command from postrider_relay").await?;
+    env.execute("revoke delete on postrider.command from RELAY_ROLE").await?;
     let (_, error) = expect(&env.program, "init", 1).await?;
     ensure!(
         error.contains("privileges on postrider.command") && error.contains("run it as postgres"),
