@@ -367,7 +367,7 @@ findings! {
     "A function that runs as its owner may not use a function or table of [another owner](security.md#owners)."
     "The printed `alter … owner to`"
 151 UntrackedSessions "track_activities" "warning"
-    "`track_activities` is off, so consumers cannot end the sessions of a frozen process."
+    "`track_activities` is off, so the alert `PostriderInboxHandlerHangs` cannot fire."
     "`alter system set track_activities`"
 152 ServerFault "server_fault" "warning"
     "This minor release of PostgreSQL has a [known fault](limits.md#faults-of-postgresql) in logical decoding."

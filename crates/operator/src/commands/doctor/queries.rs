@@ -8,8 +8,6 @@ use postrider_postgres::sql::quote::quoted;
 use postrider_postgres::{Admin, Error, RelayTarget, TableName};
 use postrider_relay::Position;
 
-use crate::commands::scheduled::queries::WHAT;
-
 /// Lists the tables that publication $1 names outside the schema `postrider`.
 const OTHER_TABLES: &str = "
 select n.nspname::text, c.relname::text
@@ -43,7 +41,12 @@ pub(crate) async fn exclusive_publication(
 
 /// Returns the positions of some pending events: those that are due first, and those that were stored first.
 pub(crate) async fn sample_pending(admin: &Admin, slot: &str) -> Result<Vec<Position>, Error> {
-    let rows =
-        query_quarantine(admin, WHAT, include_str!("queries/sample.sql"), &Condition::of_slot(slot)).await?;
+    let rows = query_quarantine(
+        admin,
+        "list the scheduled events",
+        include_str!("queries/sample.sql"),
+        &Condition::of_slot(slot),
+    )
+    .await?;
     rows.iter().map(|row| position(row, 0)).collect::<Result<_, _>>().map_err(unreadable)
 }

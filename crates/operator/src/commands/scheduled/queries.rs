@@ -10,7 +10,7 @@ use tokio_postgres::types::Type;
 
 use crate::decisions::requests::Withdrawal;
 
-pub(crate) const WHAT: &str = "list the scheduled events";
+const WHAT: &str = "list the scheduled events";
 
 /// Returns the events at these positions that are still scheduled, each with its due time in RFC 3339 format.
 pub(crate) async fn scheduled_events(

@@ -1,5 +1,5 @@
 //! The checks that run their own queries on the database: Postrider's objects, the polling source, and what the
-//! consumers can see of each other's sessions.
+//! alerts can see of the consumers' sessions.
 
 use std::time::Duration;
 
@@ -143,8 +143,8 @@ async fn capture_writers(admin: &Admin) -> Result<Vec<(String, String)>, Error> 
     Ok(rows.iter().map(|row| (row.get("key"), row.get("value"))).collect())
 }
 
-/// Reports that a server with an inbox does not record the state of its sessions. The consumers end the session of a frozen
-/// process only if they can see that it is waiting for its client.
+/// Reports that a server with an inbox does not record the state of its sessions. The alert for a hanging handler
+/// needs the start of each transaction.
 pub(crate) async fn untracked_sessions(admin: &Admin) -> Result<Option<FatalProblem>, Error> {
     // A setting of this session's own role or connection does not affect the consumers.
     let statement = format!(
@@ -161,7 +161,7 @@ pub(crate) async fn untracked_sessions(admin: &Admin) -> Result<Option<FatalProb
             Some(database) => vec![format!("alter database {database} reset track_activities")],
             None => cloud::set(provider, "track_activities", "on"),
         };
-        let why = "consumers cannot end the sessions of a frozen process, so its messages stay blocked";
+        let why = "the alert PostriderInboxHandlerHangs cannot see how long a handler has been running";
         FatalProblem::new(Reason::Rights, "track_activities is off", why).fixes(fixes)
     }))
 }
