@@ -219,6 +219,7 @@ mod tests {
             "quarantine list --position 0/1",
             "quarantine retry --all --id a",
             "quarantine discard --all --type a",
+            "scheduled cancel --since 1h",
             "quarantine retry --all --wait 5 --no-wait",
             "prune",
             "prune --older-than 7d --yes --dry-run",

@@ -25,6 +25,7 @@ use super::requests::{SubmittedRequest, event_results, request_progress, result_
 use super::unread::Unread;
 use super::unread_report::UnreadJson;
 use crate::exit::{EXIT_USAGE, exit_code};
+use crate::selection::options::Grammar;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -185,7 +186,7 @@ pub(crate) async fn report(
     verb: OperatorAction,
     filter: &Filter,
     request: &SubmittedRequest,
-    args: &RequestArgs,
+    args: &RequestArgs<impl Grammar>,
 ) -> anyhow::Result<ExitCode> {
     let json = args.output.json;
     let mut output = ResultJson {

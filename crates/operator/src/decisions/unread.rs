@@ -297,8 +297,8 @@ impl Backlog {
 }
 
 fn event_filter(filter: &Filter) -> EventFilter {
-    let Filter { ids, aggregates, types, since, until, .. } = filter.clone();
-    EventFilter { ids, aggregates, types, since, until }
+    let Filter { ids, aggregates, types, .. } = filter.clone();
+    EventFilter { ids, aggregates, types, ..EventFilter::default() }
 }
 
 fn count_where(outbox: &Outbox, condition: &str) -> String {

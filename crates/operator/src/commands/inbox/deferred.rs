@@ -52,7 +52,8 @@ pub(super) async fn retry(
         selection.skip_through(last.number);
         for message in page {
             let name = describe(&message.name());
-            if message.reason.as_deref() == Some("other_queue") && naming != Naming::Number {
+            let is_copy = message.row.status == "stopped" && message.reason.as_deref() == Some("other_queue");
+            if is_copy && naming != Naming::Number {
                 stopped += 1;
                 notice(&format!(
                     "{name} stays stopped: the consumer has also received it from another queue. Discard this copy, or give \

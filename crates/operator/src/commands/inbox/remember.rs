@@ -12,7 +12,7 @@ use postrider_terminal::{notice, print};
 
 use super::arguments::MessageSelection;
 use super::deferred::{self, Extent};
-use crate::exit::unconfirmed;
+use crate::exit::{failure, unconfirmed};
 use crate::inboxes::deferred::{PAGE, Selection, oldest_first};
 use crate::inboxes::rows::{Remembered, inbox_remember};
 
@@ -94,9 +94,9 @@ pub(super) async fn discard(
             "{id_text} is already completed and keeps its outcome; any other message with this id counts as discarded\n"
         ))?,
         Remembered::Leased => {
-            bail!(
-                "discard a message that a worker has leased: try again after the lease expires or the attempt fails"
-            )
+            return Ok(failure(&format!(
+                "{id_text} was not discarded: a worker has leased it; try again after the lease expires or the attempt fails"
+            )));
         }
     }
     Ok(ExitCode::SUCCESS)

@@ -2,38 +2,40 @@
 
 use std::process::ExitCode;
 
-use anyhow::bail;
-
 use postrider_postgres::{Admin, Prunable, prune};
 use postrider_terminal::print;
 use postrider_terminal::progress::Progress;
 use postrider_terminal::table::{count, escape, escape_or_dash, or_dash};
 
-use crate::exit::unconfirmed;
+use crate::exit::{failure, unconfirmed};
 use crate::inboxes::rows::{InboxRecord, InboxRow, inbox_discard, inbox_retry};
 
 /// Resets the attempts of a failed or unreconciled message.
 pub(super) async fn retry(admin: &Admin, row: &InboxRow) -> anyhow::Result<ExitCode> {
     if !inbox_retry(admin, &row.consumer, &row.source, &row.message_id).await? {
-        bail!("find a failed or unreconciled message with this id: see `postrider inbox list`");
+        let id = escape(&row.message_id);
+        return Ok(failure(&format!("{id} is neither failed nor unreconciled: see `postrider inbox list`")));
     }
-    print("the message will be processed on its next delivery\n")?;
+    print(&format!("{} will be processed on its next delivery\n", escape(&row.message_id)))?;
     Ok(ExitCode::SUCCESS)
 }
 
 /// Deletes the row of a failed or unreconciled message.
 pub(super) async fn discard(admin: &Admin, record: &InboxRecord, yes: bool) -> anyhow::Result<ExitCode> {
     let row = &record.row;
+    let refuse = |why: &str| Ok(failure(&format!("{} was not discarded: {why}", escape(&row.message_id))));
     match row.status.as_str() {
-        "completed" => bail!(
-            "discard a completed row: it protects from duplicates; use `postrider inbox prune` to delete \
-             old rows"
-        ),
-        "processing" => bail!(
-            "discard a message that a worker has leased until {}: try again after the lease expires or the \
-             attempt fails",
-            or_dash(record.lease_until.as_deref())
-        ),
+        "completed" => {
+            return refuse(
+                "a completed row protects from duplicates; use `postrider inbox prune` to delete old rows",
+            );
+        }
+        "processing" => {
+            let until = or_dash(record.lease_until.as_deref());
+            return refuse(&format!(
+                "a worker has leased it until {until}; try again after the lease expires or the attempt fails"
+            ));
+        }
         _ => {}
     }
     if !yes {
@@ -53,7 +55,7 @@ pub(super) async fn discard(admin: &Admin, record: &InboxRecord, yes: bool) -> a
         )));
     }
     if !inbox_discard(admin, &row.consumer, &row.source, &row.message_id).await? {
-        bail!("discard the row: it changed concurrently; see `postrider inbox show`");
+        return refuse("its row changed concurrently; see `postrider inbox show`");
     }
     print(&format!("deleted the row of {}\n", escape(&row.message_id)))?;
     Ok(ExitCode::SUCCESS)

@@ -47,7 +47,7 @@ pub(crate) enum Parked {
         /// Confirm the deletion
         #[arg(long)]
         yes: bool,
-        /// Also delete messages that show no sign of having been parked, such as those of a work queue
+        /// Also delete messages from a queue whose name does not end in .parked
         #[arg(long)]
         unmarked: bool,
         #[command(flatten)]

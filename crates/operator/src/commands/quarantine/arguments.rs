@@ -3,8 +3,8 @@
 use clap::{Args, Subcommand};
 
 use crate::arguments::Output;
-use crate::decisions::arguments::{RequestArgs, StoredEvents};
-use crate::selection::options::Filters;
+use crate::decisions::arguments::RequestArgs;
+use crate::selection::options::{Filters, Grammar, Part};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Quarantine {
@@ -24,17 +24,17 @@ pub(crate) enum Quarantine {
         #[arg(long)]
         remap: bool,
         #[command(flatten)]
-        args: RequestArgs,
+        args: RequestArgs<Quarantined>,
     },
     /// Stop a retry, and return the retrying events of those aggregates to the quarantine
-    Park(RequestArgs),
+    Park(RequestArgs<Quarantined>),
     /// Discard quarantined or retrying events so that they are never published
     Discard {
         /// Confirm that consumers will not receive these events
         #[arg(long)]
         yes: bool,
         #[command(flatten)]
-        args: RequestArgs,
+        args: RequestArgs<Quarantined>,
     },
 }
 
@@ -50,5 +50,23 @@ pub(crate) struct ListArgs {
     #[command(flatten)]
     pub(crate) output: Output,
     #[command(flatten)]
-    pub(crate) filter: Filters<StoredEvents>,
+    pub(crate) filter: Filters<Quarantined>,
+}
+
+/// The events in the quarantine.
+#[derive(Debug)]
+pub(crate) struct Quarantined;
+
+impl Grammar for Quarantined {
+    const PARTS: &'static [Part] = &[
+        Part::Id,
+        Part::Aggregate,
+        Part::Type,
+        Part::Since,
+        Part::Until,
+        Part::Reason,
+        Part::OlderThan,
+        Part::Position,
+        Part::All,
+    ];
 }

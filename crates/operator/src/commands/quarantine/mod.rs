@@ -18,7 +18,7 @@ use postrider_relay::{OperatorAction, Position};
 use postrider_terminal::table::{Table, count, escape, escape_or_dash, or_dash, size_cell};
 use postrider_terminal::{JsonArray, notice, print};
 
-use self::arguments::{ListArgs, Quarantine};
+use self::arguments::{ListArgs, Quarantine, Quarantined};
 use crate::decisions::arguments::RequestArgs;
 use crate::decisions::named::{self, Unmatched};
 use crate::decisions::report::{self, preview_discard};
@@ -28,7 +28,7 @@ use crate::exit::failure;
 /// Runs a subcommand of `postrider quarantine`.
 pub(crate) async fn quarantine(config: &Config, command: &Quarantine) -> anyhow::Result<ExitCode> {
     let slot = &config.postgres.slot;
-    let submit = async |action: OperatorAction, args: &RequestArgs, remap: bool| {
+    let submit = async |action: OperatorAction, args: &RequestArgs<Quarantined>, remap: bool| {
         args.filter.require(&format!("events to {}", action.as_str()))?;
         let intent = if remap { Intent::UseTables } else { Intent::ChangeRelay };
         let (admin, filter) = connect_for(config, &args.filter, intent).await?;

@@ -3,8 +3,8 @@
 use clap::Subcommand;
 
 use crate::arguments::Output;
-use crate::decisions::arguments::{RequestArgs, StoredEvents};
-use crate::selection::options::Filters;
+use crate::decisions::arguments::RequestArgs;
+use crate::selection::options::{Filters, Grammar, Part};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Scheduled {
@@ -16,16 +16,16 @@ pub(crate) enum Scheduled {
         #[command(flatten)]
         output: Output,
         #[command(flatten)]
-        filter: Filters<StoredEvents>,
+        filter: Filters<Pending>,
     },
     /// Publish pending events now, before they are due
-    Send(RequestArgs),
+    Send(RequestArgs<Pending>),
     /// Rebuild the messages of pending events with the current configuration
     Remap {
         #[command(flatten)]
         output: Output,
         #[command(flatten)]
-        filter: Filters<StoredEvents>,
+        filter: Filters<Pending>,
     },
     /// Cancel pending events so that they are never published
     Cancel {
@@ -35,6 +35,15 @@ pub(crate) enum Scheduled {
         #[command(flatten)]
         output: Output,
         #[command(flatten)]
-        filter: Filters<StoredEvents>,
+        filter: Filters<Pending>,
     },
+}
+
+/// The pending events. A period would be ambiguous, because each has the time of its commit and its due time.
+#[derive(Debug)]
+pub(crate) struct Pending;
+
+impl Grammar for Pending {
+    const PARTS: &'static [Part] =
+        &[Part::Id, Part::Aggregate, Part::Type, Part::Reason, Part::OlderThan, Part::Position, Part::All];
 }

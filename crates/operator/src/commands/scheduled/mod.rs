@@ -17,7 +17,7 @@ use postrider_terminal::table::{Table, count, escape_or_dash, or_dash, size_cell
 use postrider_terminal::{JsonArray, notice, print, print_json};
 use serde::Serialize;
 
-use self::arguments::Scheduled;
+use self::arguments::{Pending, Scheduled};
 use self::queries::Cancellation;
 use crate::decisions::arguments::RequestArgs;
 use crate::decisions::named::{self, Unmatched};
@@ -216,7 +216,7 @@ async fn send(
     admin: &Admin,
     config: &Config,
     filter: &Filter,
-    args: &RequestArgs,
+    args: &RequestArgs<Pending>,
 ) -> anyhow::Result<ExitCode> {
     let target = build::target(config)?;
     // An unread event that is already due needs no request, because the relay will send it without delay.

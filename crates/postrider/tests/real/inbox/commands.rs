@@ -39,7 +39,7 @@ async fn failed_rows_are_deleted_by_id_or_age() -> Result<()> {
     ensure!(unconfirmed.stderr.contains("its external effect may already have happened"), "{unconfirmed}");
     for (line, why) in [
         ("inbox discard --consumer worker --id E-2 --yes", "protects from duplicates"),
-        ("inbox discard --consumer mailer --id E-4 --yes", "a worker has leased until 2"),
+        ("inbox discard --consumer mailer --id E-4 --yes", "a worker has leased it until 2"),
         ("inbox discard --consumer other --id E-1 --yes", "find such a message"),
     ] {
         let refused = call(&program, line, 1).await?;

@@ -120,7 +120,10 @@ async fn several_ids_select_rows_and_deferred_messages() -> Result<()> {
     expect(&program, "inbox discard --consumer w --id A-1 --id F", 2).await?;
     assert_eq!(listed(&program, "").await?, "A-1 stopped, B-1 stopped, A-2 blocked, F failed");
 
-    expect(&program, "inbox retry --consumer w --id A-1 --id B-1", 0).await?;
+    // A message that cannot be retried does not keep the later ones from it.
+    sql.batch_execute("select postrider.inbox_claim('w', 'done')").await?;
+    expect_error(&program, "inbox retry --consumer w --id A-1 --id done --id B-1", 1, "done is neither")
+        .await?;
     assert_eq!(listed(&program, "--id A-1 --id B-1").await?, "A-1 retrying, B-1 retrying");
     let (report, _) =
         expect(&program, "inbox discard --consumer w --id A-1 --id A-2 --id F --yes", 0).await?;
@@ -155,6 +158,7 @@ async fn only_its_number_releases_a_copy_from_another_queue() -> Result<()> {
     assert_eq!(listed(&program, "--id B-1").await?, "B-1 retrying");
     expect(&program, &format!("inbox retry --consumer w --number {number}"), 0).await?;
     assert_eq!(copy().await?["status"], "retrying");
+    expect(&program, "inbox retry --consumer w --all", 0).await?;
     Ok(())
 }
 

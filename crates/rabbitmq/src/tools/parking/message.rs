@@ -114,12 +114,9 @@ impl ParkedMessage {
 
     /// Whether the message is known to be parked in `queue`, and not to wait for a consumer there.
     ///
-    /// A message that has only expired elsewhere may come from a delay queue. One that was ever dead-lettered from `queue` itself
-    /// has been sent back to it.
+    /// `x-death` proves nothing. A message keeps it in the delay queue of a retry, and after it was sent back to a work queue.
     pub fn is_parked_in(&self, queue: &str) -> bool {
-        let has_failed = matches!(self.death("reason").as_deref(), Some("rejected" | "delivery_limit"));
-        let has_returned = self.deaths().any(|death| death_field(death, "queue").as_deref() == Some(queue));
-        queue.ends_with(".parked") || self.is_marked() || has_failed && !has_returned
+        queue.ends_with(".parked") || self.is_marked()
     }
 
     /// Lists the properties that are not valid UTF-8, with their bytes in hexadecimal, and the headers that are
@@ -403,34 +400,6 @@ mod tests {
             let message = ParkedMessage { properties: full().with_headers(headers), ..parked(&[]) };
             let (exchange, routing_key) = (exchange.to_owned(), key.to_owned());
             assert_eq!(message.exchange(), Some(SendBackTo::Exchange { exchange, routing_key }));
-        }
-    }
-
-    #[test]
-    fn only_a_parking_queue_or_a_failure_elsewhere_shows_that_a_message_is_parked() {
-        let cases: [(&str, &[(&str, &str)], bool); 7] = [
-            ("orders.parked", &[], true),
-            ("dead", &[("orders", "rejected")], true),
-            ("dead", &[("orders", "delivery_limit"), ("delay", "expired")], true),
-            ("orders", &[], false),
-            ("orders", &[("orders", "rejected")], false),
-            ("orders", &[("delay", "expired")], false),
-            ("orders", &[("other", "rejected"), ("orders", "rejected")], false),
-        ];
-        for (queue, deaths, expected) in cases {
-            let death = |(queue, reason): &(&str, &str)| {
-                let mut entry = FieldTable::default();
-                entry.insert(text("queue"), AMQPValue::LongString((*queue).into()));
-                entry.insert(text("reason"), AMQPValue::LongString((*reason).into()));
-                AMQPValue::FieldTable(entry)
-            };
-            let mut headers = FieldTable::default();
-            headers.insert(
-                text("x-death"),
-                AMQPValue::FieldArray(deaths.iter().map(death).collect::<Vec<_>>().into()),
-            );
-            let message = ParkedMessage { properties: full().with_headers(headers), ..parked(&[]) };
-            assert_eq!(message.is_parked_in(queue), expected, "{queue} {deaths:?}");
         }
     }
 
