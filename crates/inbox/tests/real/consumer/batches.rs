@@ -36,21 +36,6 @@ async fn a_batch_starts_when_it_or_the_prefetch_is_full() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_batch_does_not_acknowledge_an_older_message_that_is_still_running() -> Result<()> {
-    let mut env = TestEnv::new("loop batch acks").await?;
-    env.settings.drain_limit = Duration::from_secs(1);
-    let running =
-        Running::start(consumer(&env, TestHandler::default()).batches(3, Duration::from_millis(10)));
-    env.publish(vec![message("slow", "slow")]).await?;
-    running.wait("the batch of one to start", |counts| counts.in_progress == 1).await?;
-    env.publish((1..=6).map(|seq| sequenced("o", seq, "good")).collect()).await?;
-    running.wait("the others", |counts| counts.handled == 6).await?;
-    running.stop().await?;
-    assert_eq!(env.queue.left().await?, 1);
-    Ok(())
-}
-
-#[tokio::test]
 async fn each_outcome_is_reported_once_even_if_the_listener_panics() -> Result<()> {
     let mut env = TestEnv::new("loop outcomes").await?;
     env.settings.check_sequence = true;

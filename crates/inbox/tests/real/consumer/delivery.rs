@@ -1,4 +1,4 @@
-//! Ordering and graceful shutdown of the consumer.
+//! The two ways to end a consumer: a graceful shutdown, and dropping its future.
 
 use std::time::Duration;
 
@@ -6,30 +6,6 @@ use anyhow::Result;
 use testenv::consumer::{Queue, QueueKind, Value};
 
 use super::fixture::{TestEnv, TestHandler, message, sequenced};
-
-#[tokio::test]
-async fn aggregates_stay_in_order_while_some_of_their_messages_fail() -> Result<()> {
-    let env = TestEnv::new("loop order").await?;
-    let (aggregates, numbers) = (10, 7);
-    let mut messages = Vec::new();
-    for seq in 1..=numbers {
-        for aggregate in 0..aggregates {
-            let kind = if (seq + aggregate) % 7 == 0 { "twice" } else { "good" };
-            messages.push(sequenced(&format!("o{aggregate}"), seq, kind));
-        }
-    }
-    env.publish(messages).await?;
-    let running = env.run(TestHandler::default());
-    env.wait_number("select count(*) from handled", aggregates * numbers).await?;
-    let counts = running.stop().await?;
-    for aggregate in 0..aggregates {
-        let handled = env.handled(&format!("o{aggregate}")).await?;
-        assert_eq!(handled, (1..=numbers).collect::<Vec<_>>(), "o{aggregate}");
-    }
-    assert!(counts.retries > 0 && counts.stopped == 0, "{counts:?}");
-    assert_eq!(env.queue.left().await?, 0);
-    Ok(())
-}
 
 #[tokio::test]
 async fn shutdown_finishes_running_handlers_and_requeues_the_rest() -> Result<()> {

@@ -206,7 +206,6 @@ impl Handle for TestHandler {
         };
         match event.event_type.as_str() {
             "poison" => Err(HandleError::poison("it cannot be read")),
-            "never" => Err(HandleError::transient("no paper")),
             "twice" if attempts <= 2 => Err(HandleError::transient("no paper")),
             "panic" if attempts <= 1 => panic!("the handler's own bug"),
             "unique" => {

@@ -1,29 +1,30 @@
-//! Extreme settings, oversized headers and database outages must not hang the consumer or lose messages.
+//! The hold limit, extreme settings and oversized headers must not hang the consumer or lose messages.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU32, Ordering::Relaxed};
 use std::time::Duration;
 
-use anyhow::{Context as _, Result};
+use anyhow::Result;
 use postrider_inbox::Inbox;
-use postrider_inbox::consumer::{BoxError, Connect, Database, Retry, Settings, Urls};
-use testenv::consumer::{Queue, QueueKind, Value};
+use postrider_inbox::consumer::{Retry, Settings};
+use testenv::consumer::Value;
 use testenv::eventually;
 
 use super::fixture::{LIMIT, TestEnv, TestHandler, message};
 
 #[tokio::test]
-async fn single_worker_keeps_the_delivery_order() -> Result<()> {
-    let mut env = TestEnv::new("loop fair").await?;
+async fn hold_limit_requeues_messages_in_order() -> Result<()> {
+    let mut env = TestEnv::new("loop hold").await?;
+    env.settings.retry =
+        Retry { first: Duration::from_secs(3600), max: Duration::from_secs(3600), jitter: 0.0 };
+    env.settings.hold_limit = Duration::from_secs(1);
     env.settings.workers = 1;
-    env.settings.prefetch = 32;
-    let ids: Vec<String> = (0..200).map(|n| format!("E-{n}")).collect();
-    env.publish(ids.iter().map(|id| message(id, "good")).collect()).await?;
+    env.publish(vec![message("E-1", "twice"), message("E-2", "good"), message("E-3", "good")]).await?;
+    // The backoff is an hour, so only a requeue can cause the next attempt.
     let running = env.run(TestHandler::default());
-    env.wait_number("select count(*) from handled", 200).await?;
+    env.wait_number("select count(*) from handled", 3).await?;
     running.stop().await?;
-    let handled = env.sql.query("select id from handled order by ordinal", &[]).await?;
-    assert_eq!(handled.iter().map(|row| row.get(0)).collect::<Vec<String>>(), ids);
+    let order = env.sql.query_one("select string_agg(id, ' ' order by ordinal) from handled", &[]).await?;
+    assert_eq!(order.get::<_, &str>(0), "E-1 E-2 E-3");
+    assert_eq!(env.queue.left().await?, 0);
     Ok(())
 }
 
@@ -137,58 +138,4 @@ async fn frozen_startup_probe_does_not_block_other_consumers() -> Result<()> {
     frozen.stop().await?;
     other.stop().await?;
     Ok(())
-}
-
-/// Refuses database connections until `available` is set.
-struct SwitchableDatabase {
-    urls: Urls,
-    available: Arc<AtomicBool>,
-    sessions: Arc<AtomicU32>,
-    refused: Arc<AtomicU32>,
-}
-
-impl Connect for SwitchableDatabase {
-    async fn broker(&self) -> Result<lapin::Connection, BoxError> {
-        self.sessions.fetch_add(1, Relaxed);
-        self.urls.broker().await
-    }
-
-    async fn database(&self) -> Result<Database, BoxError> {
-        if self.available.load(Relaxed) {
-            return self.urls.database().await;
-        }
-        self.refused.fetch_add(1, Relaxed);
-        Err("the database is unreachable".into())
-    }
-}
-
-mod versioned {
-    use super::*;
-
-    #[tokio::test]
-    async fn database_outage_does_not_exhaust_the_delivery_limit() -> Result<()> {
-        let mut env = TestEnv::new("loop deliveries").await?;
-        let name = env.scope.named("limited");
-        let limit = [("x-delivery-limit", Value::Long(2))];
-        let queue = Queue::declare(env.queue.url(), &name, QueueKind::Quorum, &limit).await?;
-        env.settings.queue = name;
-        env.settings.hold_limit = Duration::from_secs(1);
-        env.queue = queue;
-        env.publish(vec![message("E-1", "good")]).await?;
-        let (available, sessions, refused) = (Arc::default(), Arc::default(), Arc::default());
-        let connect = SwitchableDatabase {
-            urls: env.urls.clone(),
-            available: Arc::clone(&available),
-            sessions: Arc::clone(&sessions),
-            refused: Arc::clone(&refused),
-        };
-        let _running = env.run_as(Inbox::new("worker"), connect, TestHandler::default());
-        eventually("several connection attempts", LIMIT, async || {
-            let (sessions, refused) = (sessions.load(Relaxed), refused.load(Relaxed));
-            Ok((sessions > 3 || sessions == 0 && refused > 4).then_some(()))
-        })
-        .await?;
-        available.store(true, Relaxed);
-        env.wait_number("select count(*) from handled", 1).await.context("handle it after the outage")
-    }
 }

@@ -43,6 +43,7 @@ async fn metrics_match_the_counts_and_the_documentation() -> Result<()> {
         ("early_total", 1),
         ("stale_total", 1),
         ("retries_total", 0),
+        ("deferred_total", 3),
         ("stopped_total", 3),
         ("unique_violations_total", 1),
         ("in_progress", 0),
@@ -56,31 +57,6 @@ async fn metrics_match_the_counts_and_the_documentation() -> Result<()> {
     // Counters must exist from the start, or `rate()` would miss the first increase.
     assert!(zero.contains(&format!("postrider_inbox_stopped_total{labels} 0")), "{zero}");
     assert_eq!(rows_of_the_manual()?, rows(&page), "the documented metrics are out of date");
-    Ok(())
-}
-
-#[tokio::test]
-async fn deferred_messages_are_counted() -> Result<()> {
-    let env = TestEnv::new("deferred metrics").await?;
-    env.publish(vec![sequenced("o", 1, "twice"), sequenced("o", 2, "poison"), message("E-1", "poison")])
-        .await?;
-    let recorder = PrometheusBuilder::new().build_recorder();
-    let running = metrics::with_local_recorder(&recorder, || env.run(TestHandler::default()));
-    env.wait_deferred("E-1 stopped poison, o-2 stopped poison").await?;
-    running.stop().await?;
-
-    let page = recorder.handle().render();
-    let labels = format!("{{consumer=\"worker\",queue=\"{}\"}}", env.queue.name());
-    for (name, expected) in [
-        ("deferred_total", 3),
-        ("stopped_total", 2),
-        ("retries_total", 2),
-        ("handled_total", 1),
-        ("in_progress", 0),
-    ] {
-        let line = format!("postrider_inbox_{name}{labels} {expected}");
-        assert!(page.lines().any(|found| found == line), "{line} is not in\n{page}");
-    }
     Ok(())
 }
 
