@@ -14,12 +14,13 @@
 // | --- | --- |
 // | `telemetry` | The status and the metrics |
 // | `database` | The drivers and their connections |
-// | `watchdog` | Loans, transactions and heartbeats |
+// | `deadlines` | Loans and transactions, whose waits have deadlines |
 // | `handling` | Attempts, the policy, the scheduler and the stores |
 // | `broker` | The intake and its sessions |
 mod assembly;
 mod broker;
 pub(crate) mod database;
+mod deadlines;
 #[cfg(test)]
 mod decisions;
 mod errors;
@@ -34,7 +35,6 @@ mod telemetry;
 #[cfg(test)]
 mod url_tests;
 mod urls;
-mod watchdog;
 
 use std::marker::PhantomData;
 use std::sync::Arc;
@@ -72,13 +72,16 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// The cap on configured durations. A longer one could overflow an `Instant`.
 const LONGEST: Duration = Duration::from_hours(10 * 365 * 24);
 
-/// A shorter `database_timeout` could pass between two heartbeats.
+/// The server's timeouts have 31 bits for their milliseconds, which is not quite 25 days.
+const LONGEST_CALL: Duration = Duration::from_hours(24 * 24);
+
+/// A shorter `database_timeout` would pass before the server gives up a wait for a lock.
 const SHORTEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Reaching the hold limit causes a reconnect, so a shorter limit would be a busy loop.
 const SHORTEST_HOLD: Duration = Duration::from_secs(1);
 
-/// Consumer settings. A `prefetch` or `workers` of 0 is treated as 1, and `Duration::MAX` disables a limit.
+/// Consumer settings. A `prefetch` or `workers` of 0 is treated as 1, and `Duration::MAX` selects the longest limit.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Settings {
     /// The queue to consume, which must exist. With [`Consumer::partitions`], it is the name that they share.
@@ -96,7 +99,9 @@ pub struct Settings {
     /// Whether to handle a message only after all lower `aggregate_seq` numbers of its aggregate. Messages
     /// without an aggregate or a number are not checked. Default: false.
     pub check_sequence: bool,
-    /// How long the handler may take for one message. A commit is never cancelled. Default: 60 s.
+    /// How long the handler may take for one message, also in a batch. A longer call is cancelled and rolled back, and
+    /// counts as a failure. PostgreSQL ends the session of a process that is silent for 2 s longer, which releases its
+    /// locks. A commit is never cancelled. Maximum: 24 days. Default: 60 s.
     pub handle_limit: Duration,
     /// How long a message may wait unacknowledged. The consumer then finishes running handlers and
     /// reconnects, which requeues all waiting messages. Keep the sum of this and `handle_limit` below the
@@ -136,7 +141,7 @@ impl Settings {
             prefetch: self.prefetch.max(1),
             workers: self.workers.max(1),
             retry: Retry { first: bounded(self.retry.first), max: bounded(self.retry.max), ..self.retry },
-            handle_limit: bounded(self.handle_limit),
+            handle_limit: self.handle_limit.min(LONGEST_CALL),
             hold_limit: bounded(self.hold_limit).max(SHORTEST_HOLD),
             drain_limit: bounded(self.drain_limit),
             ..self
@@ -215,7 +220,7 @@ impl<H: HandleSqlx> Consumer<sqlx::PgPool, H> {
     /// of [`Urls::broker`].
     ///
     /// The consumer borrows a connection for each attempt, and changes no setting of the pool or of a session. It needs
-    /// up to `2 * workers + 1` connections. If a connection goes silent or leads to a standby, the consumer closes it and
+    /// up to `2 * workers` connections. If a connection goes silent or leads to a standby, the consumer closes it and
     /// the pool's idle ones.
     pub fn with_pool(
         settings: Settings,
@@ -235,7 +240,7 @@ impl<H: database::driver::sqlx_0_9::HandleSqlx> Consumer<sqlx_0_9::PgPool, H> {
     /// of [`Urls::broker`].
     ///
     /// The consumer borrows a connection for each attempt, and changes no setting of the pool or of a session. It needs
-    /// up to `2 * workers + 1` connections. If a connection goes silent or leads to a standby, the consumer closes it and
+    /// up to `2 * workers` connections. If a connection goes silent or leads to a standby, the consumer closes it and
     /// the pool's idle ones.
     pub fn with_pool_0_9(
         settings: Settings,
@@ -306,14 +311,14 @@ impl<C, H> Consumer<C, H> {
         self
     }
 
-    /// Sets how long the database may stay silent. The consumer then reports [`NotReady::Database`], and soon leaves the
-    /// queue to other consumers. If the server shows that the session is gone or idle, the consumer replaces its
-    /// connections and repeats the attempt without counting it.
+    /// Sets how long the database may take to answer the library. The consumer then reports [`NotReady::Database`], and
+    /// soon leaves the queue to other consumers. It replaces its connections, and repeats the attempt without counting it.
+    /// It keeps waiting for a commit until the server says that the transaction is over.
     ///
     /// This does not limit a handler or its statements, as [`Settings::handle_limit`] does. Minimum: 5 s. Default: 30 s.
     #[must_use]
     pub fn database_timeout(mut self, timeout: Duration) -> Self {
-        self.0.connections.watchdog.deadline = timeout.clamp(SHORTEST_TIMEOUT, LONGEST);
+        self.0.connections.waits.deadline = timeout.clamp(SHORTEST_TIMEOUT, LONGEST);
         self
     }
 
@@ -346,9 +351,7 @@ impl<C, H> Consumer<C, H> {
     /// Dropping the future cancels the running handlers instead. The broker redelivers their messages in order.
     pub async fn run(self, stop: impl Future<Output = ()>) {
         let shutdown = Shutdown { health: self.health(), stop: Stop::new() };
-        let Loops { connections, heartbeats, dispatcher, intake } = self.0.build(&shutdown.stop);
-        let mut watchdog = JoinSet::new();
-        watchdog.spawn(async move { tokio::join!(connections.watchdog.run(), heartbeats.run()) });
+        let Loops { dispatcher, intake } = self.0.build(&shutdown.stop);
         let mut retries = JoinSet::new();
         retries.spawn(dispatcher.run());
         let stop = async {

@@ -1,6 +1,6 @@
 //! Creates the parts of a consumer, and gives each the others that it needs.
 //!
-//! Python, TypeScript and Rust group their files in the folders `telemetry`, `database`, `outbox`, `watchdog`,
+//! Python, TypeScript and Rust group their files in the folders `telemetry`, `database`, `outbox`, `deadlines`,
 //! `handling` and `broker`, each of which imports only earlier ones. Go and Java list the same groups in their
 //! package's documentation.
 //!
@@ -20,6 +20,7 @@ use super::broker::partitions::Partitions;
 use super::broker::queue::{ConnectBroker, Queue};
 use super::broker::readiness::Readiness;
 use super::database::driver::Driver;
+use super::deadlines::connections::Connections;
 use super::handling::attempt::Attempts;
 use super::handling::batch::Batcher;
 use super::handling::claim::Claims;
@@ -34,8 +35,6 @@ use super::handling::store::Store;
 use super::stop::Stop;
 use super::telemetry::counters::ConsumerMetrics;
 use super::telemetry::status::Health;
-use super::watchdog::connections::Connections;
-use super::watchdog::heartbeats::Heartbeats;
 use crate::inbox::Inbox;
 
 /// This outlasts a weekend.
@@ -57,9 +56,6 @@ pub(super) struct Builder {
 
 /// The parts of a consumer that run concurrently.
 pub(super) struct Loops {
-    /// Their watchdog has a loop of its own.
-    pub(super) connections: Arc<Connections>,
-    pub(super) heartbeats: Arc<Heartbeats>,
     pub(super) dispatcher: Dispatcher,
     pub(super) intake: Intake,
 }
@@ -76,7 +72,7 @@ impl Builder {
         let metrics = Arc::new(ConsumerMetrics::new(inbox.consumer(), &settings.queue));
         let health = Health::new(Arc::clone(&metrics));
         Self {
-            connections: Connections::new(driver, settings.workers, health.clone()),
+            connections: Connections::new(driver, &settings, health.clone()),
             decider: Decider::new(&settings, Reporter::new(Arc::clone(&metrics))),
             retry_for: RETRY_FOR,
             batches: Batches { size: 1, wait: Duration::ZERO },
@@ -105,7 +101,6 @@ impl Builder {
         } = self;
 
         let connections = Arc::new(connections);
-        let heartbeats = Arc::new(Heartbeats::new(&connections));
 
         let (decider, gate) = (Arc::new(decider), Gate::default());
         let claims = Arc::new(Claims::new(&settings, &inbox, &connections, &health));
@@ -117,14 +112,14 @@ impl Builder {
         let batcher = Batcher::new(&settings, &connections, &claims, &gate, &attempts, &decider);
         let runner = Arc::new(Runner::new(&attempts, &store, &decider, batcher));
         let startup = Startup::new(&settings, &inbox, &connections);
-        let taker = Taker::new(&settings, &inbox, &connections, &heartbeats);
+        let taker = Taker::new(&settings, &inbox, &connections);
         let retries = Retries::new(&settings, &attempts, &store, &decider, &health, &metrics, stop);
         let dispatcher = Dispatcher::new(&settings, taker, retries, &gate, &health, stop);
 
         let intake = Intake {
             queue: Queue::new(&settings, connect_broker, partitions),
             readiness: Readiness::new(&settings, &claims, startup, &health),
-            database_timeout: connections.watchdog.deadline,
+            database_timeout: connections.waits.deadline,
             stop: stop.clone(),
             settings,
             batches,
@@ -133,7 +128,7 @@ impl Builder {
             health,
             metrics,
         };
-        Loops { connections, heartbeats, dispatcher, intake }
+        Loops { dispatcher, intake }
     }
 
     /// Lets the table of decisions test a consumer's options without starting it.

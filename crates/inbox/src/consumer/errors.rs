@@ -25,6 +25,11 @@ pub(super) const UNDEFINED_FUNCTION: &str = "42883";
 #[error("the database has not answered within {0:?}")]
 pub(crate) struct Unanswered(pub(super) Duration);
 
+/// A call of the handler has exceeded `handle_limit`.
+#[derive(Debug, thiserror::Error)]
+#[error("the handler has not returned within {} s: raise handle_limit if it needs longer", .0.as_secs_f64())]
+pub(crate) struct TooSlow(pub(super) Duration);
+
 /// A transaction got no connection, although the database is answering the loop's other ones.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
@@ -144,7 +149,12 @@ pub(super) fn is_invalid(error: &AnyError) -> bool {
 /// Whether the connection has failed, as opposed to a statement.
 pub(super) fn is_disconnect(error: &AnyError) -> bool {
     let code = sqlstate(error);
-    code.is_empty() || code.starts_with("57P") || code.starts_with("08")
+    code.is_empty() || code.starts_with("57P") || code.starts_with("08") || is_idle_timeout(error)
+}
+
+/// Whether the server has ended the session at `idle_in_transaction_session_timeout`.
+pub(super) fn is_idle_timeout(error: &AnyError) -> bool {
+    sqlstate(error) == "25P03"
 }
 
 /// Whether the error can mean that a pool, a pooler or the server has no connection to spare.

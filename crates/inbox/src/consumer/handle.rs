@@ -19,6 +19,9 @@ pub trait Handle: Send + Sync + 'static {
     /// is reused, so session state (`set` without `local`, temporary tables, session advisory locks) carries
     /// over to later messages.
     ///
+    /// At [`handle_limit`](super::Settings::handle_limit), the future is dropped. That is possible only while it awaits, so
+    /// run blocking code with `tokio::task::spawn_blocking`.
+    ///
     /// The transaction has the session's default isolation level. A serialization failure or a deadlock is retried
     /// without costing an attempt, if the returned error has the database's error among its sources.
     fn handle(

@@ -3,33 +3,17 @@
 //! The libraries of all languages are tested against the same cases, in `tests/routes.json`.
 
 use lapin::BasicProperties;
-use lapin::types::{AMQPValue, FieldTable, ShortString};
+use lapin::types::{AMQPValue, FieldTable};
 
 type Route = (String, String);
 
 /// Returns the route with which a delivery was first published.
 pub(super) fn original(exchange: &str, routing_key: &str, properties: &BasicProperties) -> Route {
     let restored = properties.headers().as_ref().filter(|_| exchange.is_empty()).and_then(|headers| {
-        let id = properties.message_id().as_ref().map_or("", ShortString::as_str);
-        let parked = parked(headers, id, routing_key);
-        // A route through the default exchange comes last, because it may be that of an earlier return.
-        parked
-            .clone()
-            .filter(has_exchange)
-            .or_else(|| field(headers, "postrider_exchange").zip(field(headers, "postrider_routing_key")))
-            .or_else(|| dead_lettered(headers, parked.as_ref().map_or(routing_key, |(_, key)| key)))
-            .or(parked)
+        let resent = field(headers, "postrider_exchange").zip(field(headers, "postrider_routing_key"));
+        resent.or_else(|| dead_lettered(headers, routing_key))
     });
     restored.unwrap_or_else(|| (exchange.to_owned(), routing_key.to_owned()))
-}
-
-/// Ignores headers that were copied from another message. Releases before 0.12 recorded no id.
-fn parked(headers: &FieldTable, id: &str, queue: &str) -> Option<Route> {
-    let is_own = match field(headers, "inbox_parked_message_id") {
-        Some(parked_id) => parked_id == id,
-        None => field(headers, "inbox_parked_queue")? == queue,
-    };
-    field(headers, "inbox_parked_exchange").zip(field(headers, "inbox_parked_routing_key")).filter(|_| is_own)
 }
 
 /// The route by which the message had reached `queue` before the broker dead-lettered it.
@@ -38,12 +22,9 @@ fn dead_lettered(headers: &FieldTable, queue: &str) -> Option<Route> {
     deaths.iter().filter_map(AMQPValue::as_field_table).find_map(|death| {
         let key = death.inner().get("routing-keys")?.as_array()?.as_slice().first()?;
         let route = (field(death, "exchange")?, text(key)?);
-        (field(death, "queue")? == queue && has_exchange(&route)).then_some(route)
+        // A route through the default exchange may be that of an earlier return.
+        (field(death, "queue")? == queue && !route.0.is_empty()).then_some(route)
     })
-}
-
-fn has_exchange((exchange, _): &Route) -> bool {
-    !exchange.is_empty()
 }
 
 fn field(table: &FieldTable, name: &str) -> Option<String> {
@@ -85,7 +66,7 @@ mod tests {
         let cases: Vec<Value> = serde_json::from_str(include_str!("../../tests/routes.json")).unwrap();
         for case in cases {
             let headers = header(&case["headers"]).as_field_table().unwrap().clone();
-            let properties = BasicProperties::default().with_message_id("E-1".into()).with_headers(headers);
+            let properties = BasicProperties::default().with_headers(headers);
             let [exchange, key] = [0, 1].map(|at| case["delivered"][at].as_str().unwrap());
             let route = original(exchange, key, &properties);
             assert_eq!(json!(route), case["expect"], "{case}");

@@ -1,12 +1,13 @@
 //! Collects what [`must_resign`] needs to know about the other consumers of a queue.
 //!
-//! RabbitMQ does not count the standbys of a quorum queue, so a count cannot show that a loop is the last.
+//! RabbitMQ does not count the standbys of a quorum queue, so a count of 1 shows that a loop is the last only if
+//! the broker has counted a second, temporary consumer of that loop.
 
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::consumer::watchdog::judge::{Peers, is_overdue, must_resign};
+use crate::consumer::deadlines::judge::{Peers, is_overdue, must_resign};
 
 /// The pause before the consumers are counted is random, so that loops with the same outage leave one after another.
 const SPREAD: Duration = Duration::from_secs(2);
@@ -49,8 +50,15 @@ impl Handover {
         now >= *self.count_at.get_or_insert_with(|| now + SPREAD.mul_f64(fastrand::f64()))
     }
 
-    /// Takes the number of all consumers, or `None` if the broker does not tell.
-    pub(crate) fn must_resign(&mut self, unable: Duration, holds: bool, consumers: Option<u32>) -> bool {
+    /// Takes the number of all consumers, or `None` if the broker does not tell. `counts_all` is whether that number is
+    /// known to include standbys.
+    pub(crate) fn must_resign(
+        &mut self,
+        unable: Duration,
+        holds: bool,
+        consumers: Option<u32>,
+        counts_all: bool,
+    ) -> bool {
         self.count_at = None;
         // A quorum queue reports no consumer if its leader is slow.
         if consumers == Some(0) {
@@ -66,6 +74,7 @@ impl Handover {
             joined_ago: since(self.joined_at),
             redelivered_ago: since(self.redelivered_at),
             partitions: self.partitions,
+            alone: counts_all && others == Some(0),
         };
         let resigns = must_resign(unable, self.deadline, holds, peers);
         if resigns {

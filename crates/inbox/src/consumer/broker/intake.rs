@@ -15,6 +15,7 @@ use super::readiness::Readiness;
 use super::session::{End, Inheritance, Session};
 use super::tasks::Tasks;
 use super::workers::Workers;
+use crate::consumer::deadlines::judge::may_return;
 use crate::consumer::handling::backoff::{LONGEST_PAUSE, Retry};
 use crate::consumer::handling::liveness::Liveness;
 use crate::consumer::handling::runner::Runner;
@@ -22,7 +23,6 @@ use crate::consumer::handling::scheduler::Batches;
 use crate::consumer::stop::Stop;
 use crate::consumer::telemetry::counters::ConsumerMetrics;
 use crate::consumer::telemetry::status::{Health, NotReady, Problem};
-use crate::consumer::watchdog::judge::may_return;
 use crate::consumer::{REQUEST_TIMEOUT, Settings};
 
 /// Applications filter on this target, so it does not follow the module's path.

@@ -47,6 +47,11 @@ impl Link {
         self.subscription.count_consumers(&self.connection)
     }
 
+    /// Tests whether [`Self::count_consumers`] includes standbys. Call it only while the loop holds no message.
+    pub(crate) fn counts_all_consumers(&self) -> impl Future<Output = bool> + use<'_> {
+        self.subscription.counts_all_consumers(&self.connection)
+    }
+
     /// Acknowledges what is settled and closes the connection. This needs a timeout, because the broker may be silent.
     pub(crate) async fn close(&mut self, limit: Duration) {
         // The results do not matter, because the connection is dropped next and the broker redelivers.

@@ -2,9 +2,9 @@
 
 use std::sync::Once;
 
-use lapin::options::QueueDeclareOptions;
+use lapin::options::{BasicConsumeOptions, BasicQosOptions, QueueDeclareOptions};
 use lapin::protocol::AMQPSoftError;
-use lapin::types::{FieldTable, ShortString};
+use lapin::types::{AMQPValue, FieldTable, ShortString};
 use lapin::{Channel, Connection, ErrorKind};
 
 use crate::consumer::errors::BoxError;
@@ -112,6 +112,20 @@ impl<'a> Probe<'a> {
             channel.queue_declare(ShortString::try_new(queue)?, passive, FieldTable::default()).await?;
         self.channel = Some(channel);
         Ok(answer.consumer_count())
+    }
+
+    /// Counts the consumers while this channel is one of them. It has a low priority, so that it gets no message while
+    /// another consumer has room.
+    pub(crate) async fn count_as_consumer(mut self, queue: &str) -> Result<u32, BoxError> {
+        let channel = self.channel.insert(self.connection.create_channel().await?).clone();
+        channel.basic_qos(1, BasicQosOptions::default()).await?;
+        let mut arguments = FieldTable::default();
+        arguments.insert("x-priority".into(), AMQPValue::LongInt(-1));
+        let (name, tag) = (ShortString::try_new(queue)?, ShortString::default());
+        let _consumer = channel.basic_consume(name, tag, BasicConsumeOptions::default(), arguments).await?;
+        let count = self.count_consumers(queue).await?;
+        channel.close(200, ShortString::default()).await?;
+        Ok(count)
     }
 }
 

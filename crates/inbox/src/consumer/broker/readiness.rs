@@ -13,6 +13,7 @@ use super::queue::open_problem;
 use super::tasks::Tasks;
 use super::workers::{SLOW_ATTEMPT, TaskResult, Workers};
 use crate::consumer::Settings;
+use crate::consumer::deadlines::watch::TICK;
 use crate::consumer::errors::{BoxError, describe};
 use crate::consumer::event::Event;
 use crate::consumer::handling::claim::Claims;
@@ -20,7 +21,6 @@ use crate::consumer::handling::deferred::Startup;
 use crate::consumer::handling::job::Job;
 use crate::consumer::handling::scheduler::Delivery;
 use crate::consumer::telemetry::status::{Health, NotReady, Problem};
-use crate::consumer::watchdog::patrol::TICK;
 
 /// Waits until the consumer could handle a delivery.
 pub(crate) struct Readiness {

@@ -15,12 +15,12 @@ use super::backlog::Backlog;
 use super::handover::{Handover, LEFT};
 use super::link::{Link, check_event};
 use super::workers::{SLOW_ATTEMPT, TaskResult, Workers};
+use crate::consumer::deadlines::watch::TICK;
 use crate::consumer::errors::{BoxError, describe};
 use crate::consumer::event::Event;
 use crate::consumer::handling::scheduler::Delivery;
 use crate::consumer::outcome::Outcome;
 use crate::consumer::telemetry::status::{Health, NotReady, Problem};
-use crate::consumer::watchdog::patrol::TICK;
 use crate::consumer::{REQUEST_TIMEOUT, Settings};
 
 /// Why a session ended.
@@ -60,6 +60,8 @@ pub(crate) struct Session<'a> {
     already_done: Option<Arc<Event>>,
     /// Wakes the loop to check whether it must give up its subscription.
     ticks: Interval,
+    /// Whether the broker counts all consumers of the queue, once that has been tested.
+    counts_all: Option<bool>,
 }
 
 impl<'a> Session<'a> {
@@ -73,7 +75,7 @@ impl<'a> Session<'a> {
     ) -> Self {
         let mut ticks = interval(TICK);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        Self { settings, health, link, backlog, inheritance, already_done, ticks }
+        Self { settings, health, link, backlog, inheritance, already_done, ticks, counts_all: None }
     }
 
     /// Whether anything was acknowledged.
@@ -136,6 +138,9 @@ impl<'a> Session<'a> {
         let problem = self.health.database_problem();
         let unable = problem.as_ref().map_or(Duration::ZERO, |(_, unable)| *unable);
         let holds = problem.is_some() && self.holds_deliveries();
+        if problem.is_some() && !holds && self.counts_all.is_none() {
+            self.counts_all = Some(self.link.counts_all_consumers().await);
+        }
         if !self.inheritance.handover.is_time_to_count(unable, holds) {
             return Ok(None);
         }
@@ -145,7 +150,8 @@ impl<'a> Session<'a> {
             self.receive(delivery?).await?;
         }
         let holds = self.holds_deliveries();
-        let must_resign = self.inheritance.handover.must_resign(unable, holds, consumers);
+        let must_resign =
+            self.inheritance.handover.must_resign(unable, holds, consumers, self.counts_all == Some(true));
         let detail = problem.filter(|_| must_resign).map(|(problem, _)| problem.detail);
         Ok(detail.map(|detail| Problem::new(NotReady::Database, format!("{LEFT}: {detail}"))))
     }

@@ -117,6 +117,23 @@ impl Subscription {
         async move { timeout(COUNT_LIMIT, Probe::new(connection).count_consumers(&queue)).await.ok()?.ok() }
     }
 
+    /// Tests whether the broker counts standbys too, by subscribing a second time for a moment. Partitions are quorum
+    /// queues with a single active consumer, for which it does not.
+    pub(crate) fn counts_all_consumers<'a>(
+        &self,
+        connection: &'a Connection,
+    ) -> impl Future<Output = bool> + use<'a> {
+        let (queue, priority) = self.queues[0].clone();
+        async move {
+            let is_partition = priority.is_some();
+            !is_partition
+                && matches!(
+                    timeout(COUNT_LIMIT, Probe::new(connection).count_as_consumer(&queue)).await,
+                    Ok(Ok(2..))
+                )
+        }
+    }
+
     /// Waits for a delivery from any queue. This is cancel safe.
     pub(crate) async fn next(&mut self) -> Result<Delivery, BoxError> {
         let (index, delivery) =

@@ -71,15 +71,7 @@ pub(crate) trait RawTransaction: Send {
     /// Disposes of a transaction that has ended.
     fn dismiss(self: Box<Self>);
 
-    /// Calls the handler, and `on_answer` whenever the connection shows a sign of life.
-    fn handle<'a>(
-        &'a mut self,
-        event: &'a Event,
-        on_answer: &'a (dyn Fn() + Sync),
-    ) -> BoxFuture<'a, Result<(), HandleError>>;
-
-    /// Whether the server receives a request every few seconds while the handler runs.
-    fn pings(&self) -> bool;
+    fn handle<'a>(&'a mut self, event: &'a Event) -> BoxFuture<'a, Result<(), HandleError>>;
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -107,16 +99,6 @@ pub(crate) enum Row {
 }
 
 impl Row {
-    pub(crate) fn try_get_first(&self) -> Result<String, BoxError> {
-        match self {
-            Self::Postgres(row) => Ok(row.try_get(0)?),
-            #[cfg(feature = "sqlx")]
-            Self::Sqlx(row) => Ok(::sqlx::Row::try_get(row, 0)?),
-            #[cfg(feature = "sqlx-0_9")]
-            Self::Sqlx0_9(row) => Ok(::sqlx_0_9::Row::try_get(row, 0)?),
-        }
-    }
-
     pub(crate) fn try_get<'a, T: FromSql<'a>>(&'a self, column: &str) -> Result<T, BoxError> {
         match self {
             Self::Postgres(row) => Ok(row.try_get(column)?),

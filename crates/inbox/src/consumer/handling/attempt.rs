@@ -14,41 +14,22 @@ use super::job::Job;
 use super::liveness::Liveness;
 use super::result::StepResult;
 use crate::consumer::Settings;
+use crate::consumer::deadlines::connections::{Connections, LOCK_WAIT};
+use crate::consumer::deadlines::loan::Loan;
+use crate::consumer::deadlines::transaction::{State, Transaction};
 use crate::consumer::errors::{
-    BoxError, MAX_SOURCES, Panic, Summary, Unanswered, chain, describe, is_bad_argument, is_conflict,
-    is_invalid, is_timeout, sqlstate,
+    BoxError, MAX_SOURCES, Panic, Summary, TooSlow, Unanswered, chain, describe, is_bad_argument,
+    is_conflict, is_idle_timeout, is_invalid, is_timeout, sqlstate,
 };
 use crate::consumer::event::Event;
 use crate::consumer::handle_error::HandleError;
 use crate::consumer::outcome::Outcome;
 use crate::consumer::telemetry::counters::ConsumerMetrics;
-use crate::consumer::watchdog::connections::{Connections, LOCK_WAIT};
-use crate::consumer::watchdog::loan::Loan;
-use crate::consumer::watchdog::transaction::{State, Transaction};
 use crate::inbox::{Inbox, Verdict};
 
 /// Each crash costs all prefetched messages a delivery, and RabbitMQ 4 by default drops a message after 20. From this
 /// count on, a message is stored before any handler runs for it.
 const WORN_DELIVERIES: i64 = 10;
-
-/// Why a handler was cancelled.
-#[derive(Debug, thiserror::Error)]
-pub(crate) enum Cancelled {
-    #[error("it was not handled within {0:?}")]
-    TooSlow(Duration),
-    /// The watchdog has evidence that the connection is dead.
-    #[error(transparent)]
-    Aborted(#[from] Unanswered),
-}
-
-impl From<Cancelled> for StepResult {
-    fn from(cancelled: Cancelled) -> Self {
-        match cancelled {
-            Cancelled::TooSlow(_) => Self::TimedOut(cancelled.to_string()),
-            Cancelled::Aborted(_) => Self::Outage(cancelled.to_string()),
-        }
-    }
-}
 
 /// How a transaction has ended. Judging an error can need its connection again.
 enum Ended {
@@ -164,9 +145,11 @@ impl Attempts {
             Ended::With(result) => result,
             // After a commit the outcome is unknown, and the next claim reveals it.
             Ended::Failed(..) if loan.is_aborted() => {
-                Cancelled::Aborted(Unanswered(self.connections.watchdog.deadline)).into()
+                StepResult::Outage(Unanswered(self.connections.waits.deadline).to_string())
             }
-            Ended::Failed(error, state) => after_handler(&error, loan.verify(state).await),
+            Ended::Failed(error, state) => {
+                after_handler(&error, loan.verify(state).await, self.settings.handle_limit)
+            }
         }
     }
 
@@ -179,19 +162,26 @@ impl Attempts {
             transaction.abort().await;
             return Ended::With(result);
         }
-        let limit = self.settings.handle_limit;
         match self.call_handler(&job.event, &mut transaction).await {
             Ok(Ok(())) => match transaction.commit_guarded().await {
                 Ok(()) => Ended::With(StepResult::Settled(Outcome::Process)),
                 Err((error, state)) => Ended::Failed(HandleError::Transient(error), state),
             },
-            // The rollback has to wait for any statement that the handler has left running.
-            Ok(Err(error)) => match timeout(limit, transaction.roll_back_guarded()).await {
-                Ok(state) => Ended::Failed(error, state),
-                Err(_) => Ended::With(after_slow_rollback(&job.event, &error, limit)),
-            },
-            Err(cancelled) => Ended::With(cancelled.into()),
+            Ok(Err(error)) => {
+                let limit = self.rollback_limit();
+                match timeout(limit, transaction.roll_back_guarded()).await {
+                    Ok(state) => Ended::Failed(error, state),
+                    Err(_) => Ended::With(after_slow_rollback(&job.event, &error, limit)),
+                }
+            }
+            Err(too_slow) => Ended::With(StepResult::TimedOut(too_slow.to_string())),
         }
+    }
+
+    /// How long the rollback after a handler may take. It has to wait for any statement that the handler has left
+    /// running. That is no outage, so this limit comes before the deadline.
+    pub(crate) fn rollback_limit(&self) -> Duration {
+        self.settings.handle_limit.min(self.connections.waits.deadline)
     }
 
     /// Classifies the error of a claim, or of the note that precedes it.
@@ -200,9 +190,7 @@ impl Attempts {
             StepResult::Conflict(describe(&**error))
         } else if !is_timeout(&**error) {
             StepResult::unavailable(error)
-        } else if !self.connections.watchdog.has_abandoned()
-            && self.claims.try_claim(loan, LOCK_WAIT).await.is_ok()
-        {
+        } else if self.claims.try_claim(loan, LOCK_WAIT).await.is_ok() {
             StepResult::Contended
         } else {
             // Other messages cannot be claimed either. The inbox may be locked, for example.
@@ -210,12 +198,13 @@ impl Attempts {
         }
     }
 
-    /// Runs the handler in its span. A panic fails only this message. The outer error means that it was cancelled.
+    /// Runs the handler in its span. A panic fails only this message. After the outer error, the caller must
+    /// drop the transaction, which closes the connection.
     pub(crate) async fn call_handler(
         &self,
         event: &Event,
         transaction: &mut Transaction<'_>,
-    ) -> Result<Result<(), HandleError>, Cancelled> {
+    ) -> Result<Result<(), HandleError>, TooSlow> {
         let (mut span, started) = (Span::none(), Instant::now());
         let call = async {
             span = self.connections.driver.span(event);
@@ -229,13 +218,11 @@ impl Attempts {
         };
         let limit = self.settings.handle_limit;
         let result = timeout(limit, Panic::catch("the handler", call)).await;
-        clean_up(|| self.metrics.handler_took(started.elapsed()));
-        let result = match result {
-            Ok(Ok(Ok(handled))) => Ok(handled),
-            Ok(Ok(Err(unanswered))) => Err(Cancelled::Aborted(unanswered)),
-            Ok(Err(panic)) => Ok(Err(HandleError::transient(panic))),
-            Err(_) => Err(Cancelled::TooSlow(limit)),
-        };
+        let duration = started.elapsed();
+        clean_up(|| self.metrics.handler_took(duration));
+        // The timer cannot interrupt a handler that blocks its thread.
+        let result = result.ok().filter(|_| duration <= limit).ok_or(TooSlow(limit));
+        let result = result.map(|handled| handled.unwrap_or_else(|panic| Err(HandleError::transient(panic))));
         let result = result.map(|handled| handled.map_err(|failure| summarize(&span, event, failure)));
         clean_up(|| drop(span));
         result
@@ -259,7 +246,7 @@ fn after_slow_rollback(event: &Event, failure: &HandleError, limit: Duration) ->
         );
     });
     match failure {
-        HandleError::Poison(_) => after_handler(failure, State::Open),
+        HandleError::Poison(_) => after_handler(failure, State::Open, limit),
         HandleError::Transient(error) => StepResult::TimedOut(describe(&**error)),
     }
 }
@@ -276,12 +263,14 @@ fn without_handler(claimed: Claimed) -> Option<StepResult> {
     }
 }
 
-/// Classifies a handler's failure, given the state in which it left the transaction.
-pub(crate) fn after_handler(failure: &HandleError, state: State) -> StepResult {
+/// Classifies a handler's failure, given the state in which it left the transaction. `limit` is `handle_limit`.
+pub(crate) fn after_handler(failure: &HandleError, state: State, limit: Duration) -> StepResult {
     let (HandleError::Transient(source) | HandleError::Poison(source)) = failure;
     let error = describe(&**source);
     let is_unique_violation = sqlstate(failure) == SqlState::UNIQUE_VIOLATION.code();
     match (state, failure) {
+        (State::TimedOut, _) => StepResult::TimedOut(error),
+        (State::Lost, _) if is_idle_timeout(failure) => StepResult::TimedOut(TooSlow(limit).to_string()),
         // Another attempt could repeat what the handler wrote outside the transaction.
         (State::Ended | State::GivenUp, _) => {
             let ended = "the handler committed or rolled back, and may have written outside the transaction";

@@ -3,8 +3,8 @@
 use tokio_postgres::types::Type;
 
 use super::claim::Claim;
+use crate::consumer::deadlines::loan::Loan;
 use crate::consumer::errors::{BoxError, sqlstate};
-use crate::consumer::watchdog::loan::Loan;
 use crate::inbox::{Inbox, Parameters, SET_BASELINE, can_skip_baseline};
 
 /// Keeps a later message from becoming the baseline of a new aggregate, which would make this one stale.

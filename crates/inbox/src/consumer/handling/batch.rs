@@ -20,12 +20,12 @@ use super::gate::Gate;
 use super::result::StepResult;
 use super::scheduler::Delivery;
 use crate::consumer::Settings;
+use crate::consumer::deadlines::connections::Connections;
+use crate::consumer::deadlines::loan::Loan;
+use crate::consumer::deadlines::transaction::{State, Transaction};
 use crate::consumer::errors::{BoxError, describe, is_conflict, is_invalid, sqlstate};
 use crate::consumer::handle_error::HandleError;
 use crate::consumer::outcome::Outcome;
-use crate::consumer::watchdog::connections::Connections;
-use crate::consumer::watchdog::loan::Loan;
-use crate::consumer::watchdog::transaction::{State, Transaction};
 use crate::inbox::Verdict;
 
 /// For how long batches take turns after one of them had a conflict. Concurrent batches that update the same rows
@@ -106,7 +106,7 @@ impl Batcher {
                 return Err(error.into());
             }
             let (index, state) = (outcomes.len() - 1, loan.verify(state).await);
-            let result = after_handler(&error, state);
+            let result = after_handler(&error, state, self.settings.handle_limit);
             let handlers = outcomes.iter().filter(|outcome| **outcome == Outcome::Process).count();
             if !failure_counts(handlers, state, &result) {
                 return Err(error.into());
@@ -177,10 +177,13 @@ impl Batcher {
                 Verdict::Stale => Outcome::Stale,
                 Verdict::Early | Verdict::Mismatch => break,
             });
-            if verdict == Verdict::Process
-                && let Err(error) = self.attempts.call_handler(event, &mut transaction).await?
-            {
-                return Ok(Some((error, timeout(limit, transaction.roll_back_guarded()).await?)));
+            if verdict != Verdict::Process {
+                continue;
+            }
+            match self.attempts.call_handler(event, &mut transaction).await {
+                Ok(Ok(())) => {}
+                Ok(Err(error)) => return Ok(Some((error, self.roll_back_in_time(transaction).await?))),
+                Err(too_slow) => return Ok(Some((HandleError::transient(too_slow), State::TimedOut))),
             }
         }
         if let Err(error) = check_claims(&mut transaction, fetched).await {
@@ -204,8 +207,11 @@ impl Batcher {
         if !is_guard_error(&*error) {
             return Err(transaction.fail(error).await);
         }
-        let state = timeout(self.settings.handle_limit, transaction.roll_back_guarded()).await?;
-        Ok((HandleError::transient(error), state))
+        Ok((HandleError::transient(error), self.roll_back_in_time(transaction).await?))
+    }
+
+    async fn roll_back_in_time(&self, transaction: Transaction<'_>) -> Result<State, BoxError> {
+        Ok(timeout(self.attempts.rollback_limit(), transaction.roll_back_guarded()).await?)
     }
 
     fn take_turns(&self) {
@@ -220,10 +226,11 @@ fn is_guard_error(error: &(dyn std::error::Error + 'static)) -> bool {
 
 /// Whether the failure of the last of so many handlers is its message's result. Otherwise an earlier handler may have
 /// caused it. A handler that has ended the transaction must not run again, and a conflict costs no attempt anyway.
+/// Repeating a call that has reached the time limit would hold up the worker for as long again.
 fn failure_counts(handlers: usize, state: State, result: &StepResult) -> bool {
     handlers <= 1
         || matches!(state, State::Ended | State::GivenUp)
-        || matches!(result, StepResult::Conflict(_))
+        || matches!(result, StepResult::Conflict(_) | StepResult::TimedOut(_))
 }
 
 #[cfg(test)]
@@ -243,8 +250,9 @@ mod tests {
             };
             let result = match case["error"].as_str().unwrap() {
                 "conflict" => StepResult::Conflict(String::new()),
-                "poison" => after_handler(&HandleError::poison("no such order"), state),
-                _ => after_handler(&HandleError::transient("out of stock"), state),
+                "timeout" => StepResult::TimedOut(String::new()),
+                "poison" => after_handler(&HandleError::poison("no such order"), state, Duration::MAX),
+                _ => after_handler(&HandleError::transient("out of stock"), state, Duration::MAX),
             };
             let handlers = serde_json::from_value(case["handlers"].clone()).unwrap();
             assert_eq!(case["counts"], failure_counts(handlers, state, &result), "{case}");

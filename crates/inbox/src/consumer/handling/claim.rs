@@ -7,12 +7,13 @@ use tokio_postgres::types::Type;
 
 use super::job::Taken;
 use crate::consumer::Settings;
+use crate::consumer::deadlines::connections::Connections;
+use crate::consumer::deadlines::loan::Loan;
+use crate::consumer::deadlines::ticket::TICKET;
+use crate::consumer::deadlines::transaction::Transaction;
 use crate::consumer::errors::BoxError;
 use crate::consumer::event::Event;
 use crate::consumer::telemetry::status::Health;
-use crate::consumer::watchdog::connections::Connections;
-use crate::consumer::watchdog::loan::Loan;
-use crate::consumer::watchdog::transaction::Transaction;
 use crate::error::Error;
 use crate::inbox::{Inbox, Parameters, Verdict, content_sha256};
 
@@ -199,11 +200,10 @@ impl<'a> Claim<'a> {
             (&queue, Type::TEXT),
             (&serial, Type::BOOL),
         ];
-        let call = format!(
-            "{CLAIM} as verdict, pg_backend_pid(), set_config('lock_timeout', '0', true) {SUPPORTED_INBOX}"
-        );
+        let call =
+            format!("{CLAIM} as verdict, {TICKET}, set_config('lock_timeout', '0', true) {SUPPORTED_INBOX}");
         let row = transaction.query_one(&call, parameters).await?;
-        transaction.set_backend(row.try_get("pg_backend_pid")?);
+        transaction.keep_ticket(&row)?;
         Ok(Claimed::parse(row.try_get("verdict")?)?)
     }
 }

@@ -1,4 +1,4 @@
-//! Deals with processes that crash or freeze while a handler runs. The rules are in `sql/inbox.sql`.
+//! Deals with processes that crash while a handler runs. The rules are in `sql/inbox.sql`.
 
 use std::collections::HashSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -10,10 +10,10 @@ use tokio_postgres::types::Type;
 use super::baseline::set_baseline;
 use super::claim::Claim;
 use super::result::StepResult;
+use crate::consumer::deadlines::connections::Connections;
+use crate::consumer::deadlines::loan::Loan;
 use crate::consumer::errors::{BoxError, Unanswered, describe};
 use crate::consumer::stop::Stop;
-use crate::consumer::watchdog::connections::Connections;
-use crate::consumer::watchdog::loan::Loan;
 use crate::inbox::{Inbox, Parameters};
 
 /// How long a shutdown may be delayed in order to record that a handler has not crashed.

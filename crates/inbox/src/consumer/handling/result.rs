@@ -38,7 +38,7 @@ pub(crate) enum StepResult {
     Conflict(String),
     /// The handler lost its connection.
     Lost(String),
-    /// The handler, or the rollback after its failure, has exceeded `handle_limit`.
+    /// The handler, or the rollback after its failure, has exceeded its time limit.
     TimedOut(String),
     /// A shutdown has ended a retry.
     Interrupted,

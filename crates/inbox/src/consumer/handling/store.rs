@@ -6,8 +6,8 @@ use super::deferred::Deferrals;
 use super::job::Job;
 use super::liveness::Liveness;
 use super::result::StepResult;
+use crate::consumer::deadlines::connections::Connections;
 use crate::consumer::errors::{BoxError, describe, is_locked};
-use crate::consumer::watchdog::connections::Connections;
 
 /// Records that a message was not handled.
 pub(crate) struct Store {

@@ -53,7 +53,7 @@ struct State {
     subscription: Option<Problem>,
     deliveries: Option<Problem>,
     retries: Option<Problem>,
-    watchdog: Option<Problem>,
+    overdue: Option<Problem>,
     /// When the database was first found unusable without a break, and for how long it had been so by then.
     unable: Option<(Instant, Duration)>,
     /// Whether a server has been unusable since the consumer was last ready.
@@ -120,13 +120,13 @@ impl Health {
     /// Reports a wait for the database that has already `lasted` too long.
     pub(crate) fn set_overdue(&self, problem: Problem, lasted: Duration) {
         self.update(|state| {
-            state.watchdog = Some(problem);
+            state.overdue = Some(problem);
             state.unable = Some((Instant::now(), lasted.max(state.unable_for())));
         });
     }
 
     pub(crate) fn clear_overdue(&self) {
-        self.update(|state| state.watchdog = None);
+        self.update(|state| state.overdue = None);
     }
 
     /// Returns what keeps the consumer's work from using the database, and for how long that has been so.
@@ -167,7 +167,7 @@ impl State {
     }
 
     fn problems_of_work(&self) -> impl Iterator<Item = &Problem> {
-        [&self.deliveries, &self.retries, &self.watchdog].into_iter().flatten()
+        [&self.deliveries, &self.retries, &self.overdue].into_iter().flatten()
     }
 
     fn database_problem(&self) -> Option<&Problem> {

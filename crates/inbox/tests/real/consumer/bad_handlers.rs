@@ -5,11 +5,15 @@ use std::time::Duration;
 
 use anyhow::Result;
 use postrider_inbox::Inbox;
-use postrider_inbox::consumer::{BoxError, Connect, Database, Event, Handle, HandleError, Urls};
+use postrider_inbox::consumer::{BoxError, Connect, Consumer, Database, Event, Handle, HandleError, Urls};
 use testenv::Sql;
+use tokio::time::timeout;
 use tokio_postgres::Transaction;
 
-use super::fixture::{TestEnv, message};
+use super::fixture::{Running, TestEnv, message};
+
+const TOO_SLOW: &str =
+    "failed: the handler has not returned within 1 s: raise handle_limit if it needs longer";
 
 /// Runs a statement that never finishes.
 struct Endless;
@@ -27,12 +31,57 @@ async fn handler_timeout_cancels_the_statement_and_counts_as_an_attempt() -> Res
     env.settings.handle_limit = Duration::from_secs(1);
     env.publish(vec![message("E-1", "good")]).await?;
     let running = env.run_without_retries(Endless);
-    assert_eq!(env.stopped("E-1").await?, "failed: it was not handled within 1s");
+    assert_eq!(env.stopped("E-1").await?, TOO_SLOW);
     running.stop().await?;
     let sleeping = "select count(*) from pg_stat_activity where datname = current_database()
         and query like '%pg_sleep(100000)' and state = 'active'";
     env.wait_number(sleeping, 0).await?;
     assert_eq!(env.queue.left().await?, 0);
+    Ok(())
+}
+
+/// Blocks its thread for longer than the limit, but not until the server ends the session.
+struct Blocking;
+
+impl Handle for Blocking {
+    async fn handle(&self, _: &Event, transaction: &Transaction<'_>) -> Result<(), HandleError> {
+        transaction.execute("insert into handled (id) values ('late')", &[]).await?;
+        std::thread::sleep(Duration::from_millis(1100));
+        Ok(())
+    }
+}
+
+#[tokio::test]
+async fn a_handler_that_blocks_past_the_limit_does_not_commit() -> Result<()> {
+    let mut env = TestEnv::new("loop blocking").await?;
+    env.settings.handle_limit = Duration::from_secs(1);
+    env.publish(vec![message("E-1", "good")]).await?;
+    let _running = env.run_without_retries(Blocking);
+    assert_eq!(env.stopped("E-1").await?, TOO_SLOW);
+    assert_eq!(env.number("select count(*) from handled").await?, 0);
+    Ok(())
+}
+
+/// Gives up on a statement, which keeps running and so delays the rollback.
+struct Impatient;
+
+impl Handle for Impatient {
+    async fn handle(&self, _: &Event, transaction: &Transaction<'_>) -> Result<(), HandleError> {
+        let statement = transaction.batch_execute("select pg_sleep(600)");
+        Ok(timeout(Duration::from_millis(1), statement)
+            .await
+            .map_err(|_| HandleError::transient("no answer"))??)
+    }
+}
+
+#[tokio::test]
+async fn a_statement_that_outlasts_its_handler_is_no_outage() -> Result<()> {
+    let env = TestEnv::new("loop impatient").await?;
+    env.publish(vec![message("E-1", "good")]).await?;
+    let consumer = Consumer::new(env.settings.clone(), Inbox::new("worker"), env.urls.clone(), Impatient);
+    let _running =
+        Running::start(consumer.retry_for(Duration::ZERO).database_timeout(Duration::from_secs(5)));
+    assert_eq!(env.stopped("E-1").await?, "failed: no answer");
     Ok(())
 }
 

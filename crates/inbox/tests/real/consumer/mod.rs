@@ -18,5 +18,4 @@ mod neighbour;
 mod non_utf8;
 #[cfg(feature = "sqlx")]
 mod pools;
-mod silence;
 mod status;

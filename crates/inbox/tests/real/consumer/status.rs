@@ -1,5 +1,7 @@
 //! The status says why a consumer cannot handle messages, and recovers without a new message.
 
+use std::time::Duration;
+
 use anyhow::Result;
 use postrider_inbox::Inbox;
 use postrider_inbox::consumer::{NotReady, Urls};
@@ -37,4 +39,20 @@ async fn the_status_does_not_quote_a_malformed_url() -> Result<()> {
     let detail = running.wait_status(Some(NotReady::Broker)).await?;
     assert!(!detail.contains("hidden"), "{detail}");
     Ok(())
+}
+
+/// A busy pooler can queue any request, including BEGIN.
+#[tokio::test]
+async fn a_late_answer_within_the_timeout_is_no_outage() -> Result<()> {
+    let env = TestEnv::new("loop queued").await?;
+    let link = Link::start(env.scope.addresses().postgres_port, Protocol::Postgres)?;
+    let urls = Urls { database: link.through(&env.urls.database), ..env.urls.clone() };
+    let running = env.run_as(Inbox::new("worker"), urls, TestHandler::default());
+    running.wait_status(None).await?;
+    link.stall();
+    env.publish(vec![message("E-1", "good")]).await?;
+    tokio::time::sleep(Duration::from_secs(7)).await;
+    assert_eq!(running.health.status().reason(), None);
+    link.resume();
+    env.wait_number("select count(*) from handled", 1).await
 }

@@ -1,13 +1,8 @@
 //! The driver for tokio-postgres, whose connections belong to the consumer.
 
-use std::pin::pin;
 use std::sync::Arc;
-use std::time::Duration;
 
-use futures_util::FutureExt as _;
-use futures_util::future::{BoxFuture, Fuse, FusedFuture as _, OptionFuture, join};
-use tokio::select;
-use tokio::time::sleep;
+use futures_util::future::{BoxFuture, OptionFuture, join};
 use tokio_postgres::{IsolationLevel, SimpleQueryMessage};
 use tracing::Span;
 
@@ -19,8 +14,6 @@ use crate::consumer::handle::Handle;
 use crate::consumer::handle_error::HandleError;
 use crate::error::known_error;
 use crate::inbox::Parameters;
-
-const PING_INTERVAL: Duration = Duration::from_secs(2);
 
 pub(crate) struct PostgresDriver<C, H> {
     pub(crate) connect: Arc<C>,
@@ -116,34 +109,7 @@ impl<H: Handle> RawTransaction for Transaction<'_, H> {
         std::mem::forget(self.inner);
     }
 
-    fn handle<'a>(
-        &'a mut self,
-        event: &'a Event,
-        on_answer: &'a (dyn Fn() + Sync),
-    ) -> BoxFuture<'a, Result<(), HandleError>> {
-        Box::pin(async move {
-            let mut handling = self.handler.handle(event, &self.inner).boxed();
-            let mut oldest_ping = pin!(Fuse::terminated());
-            loop {
-                select! {
-                    biased;
-                    result = &mut handling => return result,
-                    answer = &mut oldest_ping => if Result::is_ok(&answer) {
-                        on_answer();
-                    },
-                    () = sleep(PING_INTERVAL) => if oldest_ping.is_terminated() {
-                        oldest_ping.set(self.inner.batch_execute("").fuse());
-                    } else {
-                        // The answer can be behind rows that the handler has not read, so the session must not become
-                        // idle meanwhile. Polling the future once is enough to send the request.
-                        drop(self.inner.batch_execute("").now_or_never());
-                    },
-                }
-            }
-        })
-    }
-
-    fn pings(&self) -> bool {
-        true
+    fn handle<'a>(&'a mut self, event: &'a Event) -> BoxFuture<'a, Result<(), HandleError>> {
+        Box::pin(self.handler.handle(event, &self.inner))
     }
 }

@@ -6,8 +6,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use tokio_postgres::types::Type;
 
 use crate::consumer::Settings;
+use crate::consumer::deadlines::connections::Connections;
 use crate::consumer::errors::{BoxError, describe};
-use crate::consumer::watchdog::connections::Connections;
 use crate::inbox::{Inbox, Parameters};
 
 /// The calls that precede a subscription.

@@ -7,6 +7,8 @@ use tokio_postgres::types::Type;
 
 use super::properties;
 use crate::consumer::Settings;
+use crate::consumer::deadlines::loan::Loan;
+use crate::consumer::deadlines::ticket::TICKET;
 use crate::consumer::errors::{BoxError, is_bad_argument};
 use crate::consumer::event::Event;
 use crate::consumer::handling::claim::Claims;
@@ -14,15 +16,12 @@ use crate::consumer::handling::job::{Job, Taken};
 use crate::consumer::handling::result::StepResult;
 use crate::consumer::handling::step::{Cause, Failure};
 use crate::consumer::outcome::Outcome;
-use crate::consumer::watchdog::loan::Loan;
 use crate::error::Error;
 use crate::inbox::{Inbox, Parameters, storable_texts};
 
-/// The setting allows the result `hold`.
-const DEFER: &str = "select postrider.inbox_defer($1, $2, $3, $4, make_interval(secs => $5), $6, $7, $8,
-    aggregate => $9, seq => $10) from set_config('postrider.may_hold', $11, true)";
-
-const SETTLE: &str = "select postrider.inbox_settle($1, $2, make_interval(secs => $3), $4, $5)";
+/// With one worker, a retry keeps the deliveries waiting. The setting makes failing retries leave them half of the time.
+const SETTLE: &str = "select postrider.inbox_settle($1, $2, make_interval(secs => $3), $4, $5)
+    from set_config('postrider.serial', $6, true)";
 
 /// Writes to the deferred messages of one consumer and queue.
 pub(crate) struct Deferrals {
@@ -45,7 +44,7 @@ impl Deferrals {
     pub(crate) async fn save(&self, loan: &mut Loan<'_>, job: &Job) -> Result<StepResult, BoxError> {
         let failure = job.step.action.failure();
         let state = match &job.taken {
-            Some(taken) => settle(loan, taken, failure, self.retry_for).await?,
+            Some(taken) => self.settle(loan, taken, failure).await?,
             None => self.defer(loan, &job.event, failure).await?,
         };
         Ok(match state.as_str() {
@@ -80,6 +79,12 @@ impl Deferrals {
             .map(Cause::reason);
         // A defective message never reaches a claim, so it would be held again and again.
         let may_hold = if failure.is_none() { "on" } else { "off" };
+        // The setting allows the result `hold`.
+        let call = format!(
+            "select postrider.inbox_defer($1, $2, $3, $4, make_interval(secs => $5), $6, $7, $8,
+                aggregate => $9, seq => $10), {TICKET}
+            from set_config('postrider.may_hold', $11, true)"
+        );
         let mut fallbacks = [(id, aggregate, &ascii), (None, None, &ascii)].into_iter();
         let mut texts = (id, aggregate, &error);
         loop {
@@ -96,35 +101,37 @@ impl Deferrals {
                 (&claim.seq, Type::INT8),
                 (&may_hold, Type::TEXT),
             ];
-            match loan.call(DEFER, parameters).await {
+            match loan.call_durably(&call, parameters).await {
                 Ok(row) => return row.try_get("inbox_defer"),
                 Err(error) if is_bad_argument(&*error) => texts = fallbacks.next().ok_or(error)?,
                 Err(error) => return Err(error),
             }
         }
     }
-}
 
-/// Calls `inbox_settle`, and again in ASCII if the database cannot represent the error.
-async fn settle(
-    loan: &mut Loan<'_>,
-    taken: &Taken,
-    failure: Option<&Failure>,
-    retry_for: Duration,
-) -> Result<String, BoxError> {
-    let [error, ascii] = error_texts(failure);
-    let mut text = &error;
-    loop {
-        let parameters: &Parameters<'_> = &[
-            (&taken.number, Type::INT8),
-            (&taken.attempt, Type::INT8),
-            (&retry_for.as_secs_f64(), Type::FLOAT8),
-            (&failure.map(|failure| failure.cause.reason()), Type::TEXT),
-            (text, Type::TEXT),
-        ];
-        match loan.call(SETTLE, parameters).await {
-            Err(refusal) if is_bad_argument(&*refusal) && *text != ascii => text = &ascii,
-            settled => return settled?.try_get("inbox_settle"),
+    /// Calls `inbox_settle`, and again in ASCII if the database cannot represent the error.
+    async fn settle(
+        &self,
+        loan: &mut Loan<'_>,
+        taken: &Taken,
+        failure: Option<&Failure>,
+    ) -> Result<String, BoxError> {
+        let [error, ascii] = error_texts(failure);
+        let serial = if self.settings.is_serial() { "on" } else { "off" };
+        let mut text = &error;
+        loop {
+            let parameters: &Parameters<'_> = &[
+                (&taken.number, Type::INT8),
+                (&taken.attempt, Type::INT8),
+                (&self.retry_for.as_secs_f64(), Type::FLOAT8),
+                (&failure.map(|failure| failure.cause.reason()), Type::TEXT),
+                (text, Type::TEXT),
+                (&serial, Type::TEXT),
+            ];
+            match loan.call(SETTLE, parameters).await {
+                Err(refusal) if is_bad_argument(&*refusal) && *text != ascii => text = &ascii,
+                settled => return settled?.try_get("inbox_settle"),
+            }
         }
     }
 }

@@ -167,17 +167,8 @@ impl<H: HandleSqlx> RawTransaction for Transaction<'_, H> {
 
     fn dismiss(self: Box<Self>) {}
 
-    fn handle<'a>(
-        &'a mut self,
-        event: &'a Event,
-        _: &'a (dyn Fn() + Sync),
-    ) -> BoxFuture<'a, Result<(), HandleError>> {
+    fn handle<'a>(&'a mut self, event: &'a Event) -> BoxFuture<'a, Result<(), HandleError>> {
         Box::pin(self.handler.handle(event, &mut self.inner))
-    }
-
-    /// The handler has exclusive use of the connection, and sqlx does not show what it does with it.
-    fn pings(&self) -> bool {
-        false
     }
 }
 

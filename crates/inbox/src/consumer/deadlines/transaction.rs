@@ -1,13 +1,14 @@
-//! The consumer's transactions. The watchdog sees each wait in them.
+//! The consumer's transactions. Each of the library's waits in them has a deadline.
 
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Mutex, PoisonError};
 
 use super::connections::Connections;
-use super::judge::{Phase, Waiting};
-use super::patrol::Watched;
+use super::judge::Phase;
+use super::watch::Watch;
 use crate::consumer::database::driver::{Answer, Ending, RawTransaction, Row};
 use crate::consumer::errors::{
-    BoxError, UNDEFINED_FUNCTION, Unanswered, is_disconnect, is_invalid, is_locked, is_timeout, sqlstate,
+    BoxError, UNDEFINED_FUNCTION, is_disconnect, is_invalid, is_locked, is_timeout, sqlstate,
 };
 use crate::consumer::event::Event;
 use crate::consumer::handle_error::HandleError;
@@ -31,12 +32,16 @@ pub(crate) enum State {
     /// The driver has rolled back, or is about to. `Loan::verify` finds out which.
     GivenUp,
     Lost,
+    /// The handler has exceeded `handle_limit`. The end of the loan closes the connection.
+    TimedOut,
 }
 
 /// What the transactions of a loan have done to its connection.
 pub(crate) struct Usage<'a> {
     pub(crate) connections: &'a Connections,
-    pub(crate) watch: Watched<'a>,
+    pub(crate) watch: Watch<'a>,
+    /// The ticket of the latest transaction, if it has fetched one.
+    ticket: Mutex<Option<String>>,
     /// A transaction has begun, and the server has not confirmed its end.
     is_open: AtomicBool,
     /// A statement has failed for a reason that can lie in the session, so a new one may do better.
@@ -44,16 +49,33 @@ pub(crate) struct Usage<'a> {
 }
 
 impl<'a> Usage<'a> {
-    pub(crate) fn new(connections: &'a Connections, watch: Watched<'a>) -> Self {
-        Self { connections, watch, is_open: AtomicBool::new(false), is_suspect: AtomicBool::new(false) }
+    pub(crate) fn new(connections: &'a Connections) -> Self {
+        Self {
+            connections,
+            watch: connections.waits.watch(),
+            ticket: Mutex::default(),
+            is_open: AtomicBool::new(false),
+            is_suspect: AtomicBool::new(false),
+        }
+    }
+
+    /// Notes that a transaction is about to begin.
+    pub(crate) fn on_begin(&self) {
+        self.watch.restart();
+        self.set_ticket(None);
+        self.is_open.store(true, Ordering::Relaxed);
+    }
+
+    pub(crate) fn ticket(&self) -> Option<String> {
+        self.ticket.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    fn set_ticket(&self, ticket: Option<String>) {
+        *self.ticket.lock().unwrap_or_else(PoisonError::into_inner) = ticket;
     }
 
     pub(crate) fn is_open(&self) -> bool {
         self.is_open.load(Ordering::Relaxed)
-    }
-
-    pub(crate) fn set_open(&self, is_open: bool) {
-        self.is_open.store(is_open, Ordering::Relaxed);
     }
 
     pub(crate) fn is_reusable(&self) -> bool {
@@ -97,23 +119,16 @@ impl<'a> Transaction<'a> {
         self.usage.wait(Phase::Library, self.raw.execute(&on_primary(statements))).await
     }
 
-    /// Tells the heartbeats which of the server's processes has made the claim.
-    pub(crate) fn set_backend(&self, backend: i32) {
-        self.usage.watch.set_backend(backend);
+    /// Reads the column [`TICKET`](super::ticket::TICKET), with which the commit may outlast the deadline.
+    pub(crate) fn keep_ticket(&self, row: &Row) -> Result<(), BoxError> {
+        self.usage.set_ticket(Some(row.try_get("ticket")?));
+        Ok(())
     }
 
-    /// Returns the handler's result, unless the watchdog aborts it.
-    pub(crate) async fn handle(&mut self, event: &Event) -> Result<Result<(), HandleError>, Unanswered> {
-        let watch = &self.usage.watch;
-        // A ping is outstanding on a silent connection, even if the handler is busy elsewhere.
-        let waiting = if self.raw.pings() { Waiting::Yes } else { Waiting::Unknown };
-        let on_answer = || watch.note_answer();
-        let result = watch.run(Phase::Handler, waiting, self.raw.handle(event, &on_answer)).await?;
-        Ok(if result.is_ok() && self.raw.is_given_up() {
-            Err(HandleError::transient(GIVEN_UP))
-        } else {
-            result
-        })
+    /// Calls the handler. The caller limits its time.
+    pub(crate) async fn handle(&mut self, event: &Event) -> Result<(), HandleError> {
+        self.raw.handle(event).await?;
+        if self.raw.is_given_up() { Err(HandleError::transient(GIVEN_UP)) } else { Ok(()) }
     }
 
     pub(crate) async fn commit(self) -> Result<(), BoxError> {
@@ -184,15 +199,17 @@ impl<'a> Transaction<'a> {
     }
 
     async fn send_end(&mut self, check: Option<&str>, ending: Ending) -> Result<(), BoxError> {
-        let phase = match ending {
-            Ending::Commit => Phase::Commit,
-            Ending::Rollback => Phase::Library,
+        let (usage, end) = (self.usage, self.raw.end(check, ending));
+        let (Ending::Commit, Some(ticket)) = (ending, usage.ticket()) else {
+            return usage.wait(Phase::Library, end).await;
         };
-        self.usage.wait(phase, self.raw.end(check, ending)).await
+        usage.watch.wait_for_commit(end, usage.connections.wait_until_ended(&ticket)).await?;
+        usage.watch.note_answer();
+        Ok(())
     }
 
     fn dismiss(self) {
         self.raw.dismiss();
-        self.usage.set_open(false);
+        self.usage.is_open.store(false, Ordering::Relaxed);
     }
 }

@@ -1,16 +1,14 @@
-//! Decides what the watchdog does about a wait for the database. It performs no I/O and reads no clock.
+//! Decides what happens to a wait for the database, and to the subscription. It performs no I/O and reads no clock.
 //!
-//! The libraries of all languages are tested against the same cases, in `tests/watchdog.json`.
+//! The libraries of all languages are tested against the same cases, in `tests/deadlines.json`.
 //!
-//! # A connection that is silent until the deadline
+//! # A wait that reaches the deadline
 //!
-//! | The loop waits for | The server shows | The loop |
-//! | --- | --- | --- |
-//! | Anything | The session is working | Keeps waiting |
-//! | A commit | The session waits for a synchronous standby | Keeps waiting, and reports `database` |
-//! | A connection, or one of the library's statements | Anything else | Continues on a new connection |
-//! | A handler's statement or a commit | The session is gone or idle | Continues on a new connection |
-//! | A handler's statement or a commit | Nothing, because heartbeats fail | Keeps waiting, and reports `database` unless other statements are answered |
+//! | The loop waits for | The loop |
+//! | --- | --- |
+//! | A connection, while other statements are answered | Tries again |
+//! | A connection otherwise, or one of the library's statements | Reports `database`, and continues on a new connection |
+//! | The commit of a handler or of a deferral | Reports `database`, and keeps waiting until the server says that the transaction is over |
 //!
 //! # Unsubscribing
 //!
@@ -19,6 +17,7 @@
 //!
 //! | A loop that cannot use the database | What it does |
 //! | --- | --- |
+//! | It is the only consumer. | It stays, because nobody could take over, and the broker would delete an auto-delete queue. |
 //! | It holds no messages. | It unsubscribes at the deadline, so that it is not given the messages of another process. |
 //! | It holds messages. | It unsubscribes 10 s after the deadline. |
 //! | It has unsubscribed, and the queue has no consumer. | It waits for the database, so the first process that recovers gets the queue. |
@@ -29,54 +28,23 @@
 
 use std::time::Duration;
 
-use serde::Deserialize;
-
 /// The time by which a loop with messages stays longer than one without. It covers the time that an idle loop needs to
 /// notice an outage and to ask for the other consumers.
 const HEAD_START: Duration = Duration::from_secs(10);
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
-#[serde(rename_all = "lowercase")]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Phase {
     /// The library waits for a connection, or for the first answer on it.
     Starting,
-    /// It waits for a later statement, or for a rollback.
+    /// It waits for a later statement, a rollback, or a commit that needs no standby.
     Library,
-    /// A commit may have been sent.
+    /// It waits for the commit of a transaction that has a ticket.
     Commit,
-    Handler,
-    /// The watchdog has ended the wait, but the task has not noticed.
-    Aborted,
-    /// The transaction is the watchdog's own.
-    Heartbeat,
 }
 
-/// What a heartbeat has seen of a session.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub(crate) enum Seen {
-    Working,
-    /// It waits for a synchronous standby.
-    Committing,
-    Idle,
-    Transferring,
-    Gone,
-    Unknown,
-}
-
-/// Whether a handler is waiting for the database.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub(crate) enum Waiting {
-    Yes,
-    No,
-    Unknown,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
-#[serde(rename_all = "lowercase")]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Verdict {
-    Wait,
+    /// Make the loop unready, and keep waiting for as long as the server has the transaction.
     Unready,
     /// End the wait, and make the loop unready.
     Abort,
@@ -93,41 +61,19 @@ pub(crate) struct Peers {
     pub(crate) redelivered_ago: Duration,
     /// Whether the queue has partitions, which have no delivery limit.
     pub(crate) partitions: bool,
+    /// Whether the broker has shown that the queue has no other consumer, not even a standby.
+    pub(crate) alone: bool,
 }
 
-/// A handler or a commit is aborted only if the server has shown that no answer will come.
-///
-/// `late` means that the connection has shown no sign of life for the whole deadline, and `seen` has the observations
-/// since the last sign. `traffic` is whether the driver would show bytes that move during a statement. `answered` is
-/// whether the database has recently answered other transactions of the loop.
-pub(crate) fn judge(
-    phase: Phase,
-    late: bool,
-    seen: &[Seen],
-    waiting: Waiting,
-    traffic: bool,
-    answered: bool,
-) -> Verdict {
-    let is_dead = |seen| matches!(seen, Seen::Idle | Seen::Gone) || (traffic && seen == Seen::Transferring);
-    match (phase, waiting, seen.last()) {
-        _ if !late => Verdict::Wait,
-        (Phase::Heartbeat, ..) => Verdict::Discard,
-        (Phase::Aborted, ..) => Verdict::Abort,
-        (Phase::Handler, Waiting::Unknown, _) if confirms(seen, |seen| seen == Seen::Gone) => Verdict::Abort,
-        (Phase::Handler, Waiting::No | Waiting::Unknown, _) | (.., Some(Seen::Working)) => Verdict::Wait,
+/// Judges a wait that has reached the deadline. `answered` is whether the database has recently answered other
+/// transactions of the loop.
+pub(crate) fn judge(phase: Phase, answered: bool) -> Verdict {
+    match phase {
+        Phase::Starting if answered => Verdict::Discard,
+        Phase::Starting | Phase::Library => Verdict::Abort,
         // The server would keep a committing session, and the next attempt would open another.
-        (.., Some(Seen::Committing)) => Verdict::Unready,
-        (Phase::Starting, ..) if answered => Verdict::Discard,
-        (Phase::Starting | Phase::Library, ..) => Verdict::Abort,
-        _ if confirms(seen, is_dead) => Verdict::Abort,
-        _ if answered => Verdict::Wait,
-        _ => Verdict::Unready,
+        Phase::Commit => Verdict::Unready,
     }
-}
-
-/// One heartbeat is not enough, because the answer may have been on its way just then.
-fn confirms(seen: &[Seen], is_evidence: impl Fn(Seen) -> bool) -> bool {
-    matches!(*seen, [.., earlier, last] if is_evidence(earlier) && is_evidence(last))
 }
 
 /// Whether a loop has been unable to work for so long that it asks for its [`Peers`].
@@ -148,7 +94,7 @@ pub(crate) fn must_resign(unable: Duration, deadline: Duration, holds: bool, pee
     // An idle loop that has subscribed during the outage is there because nobody else was.
     let is_last = peers.joined_ago < unable;
     let must_stay = if holds { was_passed_on && !peers.partitions } else { is_last };
-    is_overdue(unable.min(peers.joined_ago), deadline, holds) && !must_stay
+    is_overdue(unable.min(peers.joined_ago), deadline, holds) && !must_stay && !peers.alone
 }
 
 /// Whether a loop that has left, and still cannot work, returns to a queue that has no consumer.
@@ -166,7 +112,7 @@ mod tests {
     use super::*;
 
     fn cases(list: &str) -> Vec<Value> {
-        let table = serde_json::from_str(include_str!("../../../tests/watchdog.json")).unwrap();
+        let table = serde_json::from_str(include_str!("../../../tests/deadlines.json")).unwrap();
         field(&table, list).unwrap()
     }
 
@@ -175,15 +121,18 @@ mod tests {
     }
 
     #[test]
-    fn every_wait_has_its_verdict() {
-        // A shutdown aborts the tasks after `drain_limit`, without asking the judge.
-        for case in cases("judge").into_iter().filter(|case| case["stopping"] != true) {
-            let (late, seen): (_, Vec<_>) = (case["late"] == true, field(&case, "seen").unwrap());
-            let waiting = field(&case, "waiting").unwrap_or(Waiting::Yes);
-            for phase in field::<Vec<_>>(&case, "phases").unwrap() {
-                let verdict =
-                    judge(phase, late, &seen, waiting, case["traffic"] != false, case["answered"] == true);
-                assert_eq!(Some(verdict), field(&case, "expect"), "{} ({phase:?})", case["name"]);
+    fn every_late_wait_has_its_verdict() {
+        // The other cases need no judge here. A shutdown aborts the tasks, and a timer ends a handler.
+        let applies =
+            |case: &Value| case["late"] == true && case["stopping"] != true && case["ended"] != true;
+        let phases = [("starting", Phase::Starting), ("library", Phase::Library), ("commit", Phase::Commit)];
+        for (name, phase) in phases {
+            let has_phase = |case: &Value| case["phases"].as_array().unwrap().contains(&name.into());
+            let cases: Vec<_> = cases("judge").into_iter().filter(applies).filter(has_phase).collect();
+            assert!(!cases.is_empty(), "{name}");
+            for case in cases {
+                let verdict = format!("{:?}", judge(phase, case["answered"] == true)).to_lowercase();
+                assert_eq!(case["expect"], verdict, "{} ({name})", case["name"]);
             }
         }
     }
@@ -204,6 +153,7 @@ mod tests {
                 joined_ago: seconds("joined_ago_s"),
                 redelivered_ago: seconds("redelivered_ago_s"),
                 partitions: case["partitions"] == true,
+                alone: case["alone"] == true,
             };
             let resigns =
                 must_resign(seconds("unable_s"), Duration::from_secs(35), case["holds"] == true, peers);

@@ -7,17 +7,16 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 
-use super::patrol::Watchdog;
-use crate::consumer::REQUEST_TIMEOUT;
+use super::watch::Waits;
 use crate::consumer::database::driver::{Driver, RawConnection};
 use crate::consumer::errors::{BoxError, Panic, Unanswered};
 use crate::consumer::telemetry::status::Health;
+use crate::consumer::{REQUEST_TIMEOUT, Settings};
 
 /// The consumer's own connections are closed when they have been idle for this long, apart from one for each worker.
 const MAX_IDLE: Duration = Duration::from_secs(10);
 
-/// How long a worker waits for a lock outside a handler's transaction. A heartbeat has to fit into this time, because it
-/// finds a frozen process only while that blocks this one.
+/// How long a worker waits for a lock outside a handler's transaction.
 pub(crate) const LOCK_WAIT: Duration = Duration::from_secs(3);
 
 /// The time by which the server gives up a lock before the deadline passes.
@@ -28,11 +27,16 @@ const GRACE: Duration = Duration::from_secs(5);
 pub(crate) struct Profile {
     /// The `SET LOCAL` statements that start each transaction.
     pub(crate) overrides: String,
+    /// Other systems refuse or log the settings that watch the socket.
+    pub(crate) is_linux: bool,
 }
 
 pub(crate) struct Connections {
     pub(crate) driver: Box<dyn Driver>,
-    pub(crate) watchdog: Watchdog,
+    pub(crate) waits: Waits,
+    pub(super) handle_limit: Duration,
+    /// Held during a question about a ticket, so that all questions together need one connection.
+    pub(super) questions: tokio::sync::Mutex<()>,
     workers: usize,
     state: Mutex<State>,
 }
@@ -48,13 +52,20 @@ struct State {
 }
 
 impl Connections {
-    pub(crate) fn new(driver: Box<dyn Driver>, workers: usize, health: Health) -> Self {
-        Self { driver, watchdog: Watchdog::new(REQUEST_TIMEOUT, health), workers, state: Mutex::default() }
+    pub(crate) fn new(driver: Box<dyn Driver>, settings: &Settings, health: Health) -> Self {
+        Self {
+            driver,
+            waits: Waits::new(REQUEST_TIMEOUT, health),
+            handle_limit: settings.handle_limit,
+            questions: tokio::sync::Mutex::default(),
+            workers: settings.workers,
+            state: Mutex::default(),
+        }
     }
 
     /// How long a claim may wait for a concurrent copy of its message.
     pub(crate) fn claim_wait(&self) -> Duration {
-        self.watchdog.deadline.saturating_sub(GRACE).max(LOCK_WAIT)
+        self.waits.deadline.saturating_sub(GRACE).max(LOCK_WAIT)
     }
 
     /// Returns a connection, with its profile if that is known.
@@ -85,7 +96,7 @@ impl Connections {
             return;
         }
         state.pool_profile = Some(profile);
-        let limit = self.watchdog.deadline;
+        let limit = self.waits.deadline;
         // A connection that does not answer in time is closed.
         state.releases.spawn(async move { timeout(limit, raw.release()).await.unwrap_or_default() });
         while state.releases.try_join_next().is_some() {}
