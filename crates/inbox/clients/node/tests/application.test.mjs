@@ -96,16 +96,6 @@ test('bodies, headers, payloads and error texts are bound', async (t) => {
   assert.doesNotMatch(texts, new RegExp(`s3cret|${btoa('s3cret')}`));
 });
 
-test("the values in Drizzle's errors are not logged", async (t) => {
-  const lines = [];
-  const cause = Object.assign(new Error('Failed query: insert\nparams: 1,s3cret'), { params: [1, 's3cret'] });
-  const processor = open(t, { logger: { warn: (line) => lines.push(line) } });
-  await processor.process(message(1), thrower(cause));
-  await processor.process(message(2), thrower(new Error('wrapped', { cause })));
-  assert.match(lines[1], /wrapped: Failed query: insert/);
-  assert.doesNotMatch(lines.join(), /s3cret/);
-});
-
 test('polling suppresses tracing, and the handler of a retry does not', async (t) => {
   const storage = new AsyncLocalStorage();
   context.setGlobalContextManager({

@@ -18,6 +18,7 @@ after(() => pool.end());
  * @property {import('postrider').Database<any>} database Its transactions are SERIALIZABLE.
  * @property {(pool: pg.Pool) => import('postrider').Database<any>} onPool
  * @property {(tx: any, text: string) => Promise<any[]>} query
+ * @property {(tx: any, row: object) => Promise<unknown>} insert Adds a row to `report` through the ORM's model.
  */
 
 /** @returns {Promise<Orm>} */
@@ -33,6 +34,7 @@ async function prisma() {
     database: withPrisma(client.$extends({})),
     onPool: (own) => withPrisma(new PrismaClient({ adapter: new PrismaPg(own) }), { maxWait: 2000 }),
     query: async (tx, text) => tx.$queryRawUnsafe(text),
+    insert: async (tx, data) => tx.report.create({ data }),
   };
 }
 
@@ -53,6 +55,7 @@ async function prisma8() {
       const columns = text.includes(' as seen') ? { seen: 'pg/int4@1' } : { id: 'pg/text@1' };
       return tx.query(tx.raw.sql([text]).returnsRow(columns).build());
     },
+    insert: async (tx, row) => tx.orm.public.report.create(row),
   };
 }
 
@@ -60,6 +63,8 @@ async function prisma8() {
 async function drizzle() {
   const options = '-c default_transaction_isolation=serializable';
   const orm = await import('drizzle-orm/node-postgres');
+  const { pgTable, text: textColumn } = await import('drizzle-orm/pg-core');
+  const report = pgTable('report', { id: textColumn(), counter: textColumn() });
   const db = orm.drizzle({
     connection: { connectionString, options },
   });
@@ -68,10 +73,11 @@ async function drizzle() {
     database: withDrizzle(db),
     onPool: (own) => withDrizzle(orm.drizzle(own)),
     query: async (tx, text) => (await tx.execute(text)).rows,
+    insert: async (tx, row) => tx.insert(report).values(row),
   };
 }
 
-const { database, onPool, query } = await { prisma, prisma8, drizzle }[process.env.ORM]();
+const { database, onPool, query, insert } = await { prisma, prisma8, drizzle }[process.env.ORM]();
 const isPrisma = process.env.ORM !== 'drizzle';
 const options = { database, attempts: 2, logger: { warn() {} } };
 const message = (/** @type {string} */ id) => ({ id, body: Buffer.alloc(0) });
@@ -277,6 +283,25 @@ test('the error of a failed emit has no payload', async () => {
     database((tx) => emit(tx, event)),
     (error) => !inspect(error, { depth: 9 }).includes('s3cret'),
   );
+});
+
+test('the values of a rejected row are neither logged nor stored', async (t) => {
+  const lines = [];
+  const logger = { warn: (line) => lines.push(line) };
+  const processor = new Processor(t.name, { ...options, attempts: 1, retryForMs: 60_000, logger });
+  const quote = (error) => Promise.reject(new Error(`cannot save the report: ${error}`));
+  // Drizzle leaves the check of a type to PostgreSQL, whose primary message quotes the value.
+  const mistyped = { id: 'a\n\ns3cret', counter: isPrisma ? 's3cret' : 'many' };
+  for (const [index, row] of [{ id: 's3cret' }, mistyped].entries()) {
+    await processor.process(message(`thrown ${index}`), (_, tx) => insert(tx, row));
+    await processor.process(message(`quoted ${index}`), (_, tx) => insert(tx, row).catch(quote));
+  }
+  const stored = 'select last_error from postrider.inbox_deferred where consumer = $1 order by number';
+  const errors = (await pool.query(stored, [t.name])).rows.map((row) => row.last_error);
+  assert.deepEqual([lines.length, errors.length], [4, 4]);
+  for (const text of [lines[0], errors[0]])
+    assert.match(text, /Argument `counter` is missing|column "counter"/);
+  assert.doesNotMatch([...lines, ...errors].join(), /s3cret/);
 });
 
 test('a connection that does not answer BEGIN leaves the pool', async (t) => {

@@ -2,7 +2,8 @@
 
 import { EventEmitter } from 'node:events';
 import type { Pool } from 'pg';
-import { sqlstate, unexpected, withoutValues } from '../model/errors';
+import { sqlstate, unexpected } from '../model/errors';
+import { stackWithoutValues, withoutValues } from '../model/redaction';
 import { ignore, noteBorrowed } from './application-pool';
 import { isPostgresJs, whileConnected } from './postgres-js';
 import { isPrisma8, type Prisma8Transaction, prisma8Queryable } from './prisma8';
@@ -177,8 +178,8 @@ function drizzleQueryable(transaction: DrizzleTransaction): Queryable {
       } catch (error) {
         if (!(error instanceof Error && 'params' in error)) throw error;
         // The values include payloads, which must not reach the application's log.
-        const [message, stack] = [error.message, error.stack].map((it) => withoutValues(it ?? '', error));
-        throw Object.assign(error, { message, stack, params: [] });
+        const stack = stackWithoutValues(error.stack ?? '', error.message);
+        throw Object.assign(error, { message: withoutValues(error.message), stack, params: [] });
       }
     },
   };

@@ -1,4 +1,5 @@
 import { inspect } from 'node:util';
+import { stackWithoutValues, withoutValues } from './redaction';
 
 /** The message was not handled. Dead-letter it instead of acknowledging it. */
 export class RejectedError extends Error {
@@ -33,20 +34,21 @@ export function readable(error: unknown): unknown {
   }
 }
 
-/** Removes the values of a statement from a text about its error. Drizzle puts them into the message. */
-export function withoutValues(text: string, error: unknown): string {
-  const { params } = Object(error);
-  return Array.isArray(params) ? text.replace(`\nparams: ${params}`, '') : text;
+/** The text of any thrown value, without the values of rows, and without the NULs that PostgreSQL cannot store. */
+export function describe(error: unknown): string {
+  return textOf(error).replaceAll('\0', ' ');
 }
 
-/** The text of any thrown value, without the NULs that PostgreSQL cannot store. */
-export function describe(error: unknown): string {
+function textOf(error: unknown): string {
+  if (!(error instanceof Error)) {
+    // A nested object can be a driver's error, whose properties contain the row.
+    return withoutValues(typeof error === 'string' ? error : inspect(error, { depth: 0 }));
+  }
+  if (!error.message) return stackOf(error);
   // Drizzle's message is the query, and its cause is the database's error.
-  const cause = error instanceof Error && error.cause instanceof Error ? error.cause.message : '';
-  const own = (error instanceof Error && error.message) || error;
-  const text = typeof own === 'string' && !own.includes(cause) ? `${own}: ${cause}` : own;
-  const complete = typeof text === 'string' ? text : inspect(text);
-  return [error, Object(error).cause].reduce<string>(withoutValues, complete).replaceAll('\0', ' ');
+  const own = textOf(error.message);
+  const cause = error.cause instanceof Error ? textOf(error.cause.message) : '';
+  return own.includes(cause) ? own : `${own}: ${cause}`;
 }
 
 /** The class of a thrown value. pg names its errors `error`, and most subclasses keep the name `Error`. */
@@ -68,7 +70,8 @@ export function stackOf(error: unknown, depth = 0): string {
   if (!(error instanceof Error)) return describe(error);
   const causes = [error.cause, ...(error instanceof AggregateError ? error.errors.slice(0, 3) : [])];
   const stacks = causes.filter((it) => it !== undefined && depth < 5).map((it) => stackOf(it, depth + 1));
-  return [withoutValues(error.stack ?? describeFailure(error), error), ...stacks].join('\nCaused by: ');
+  const own = stackWithoutValues(error.stack ?? `${typeOf(error)}: ${error.message}`, error.message);
+  return [own, ...stacks].join('\nCaused by: ');
 }
 
 /** Replaces unpaired surrogates, as encoding to UTF-8 does. */
