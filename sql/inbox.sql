@@ -1018,7 +1018,7 @@ grant execute on function postrider.inbox_prune to postrider_consumer;
 
 -- Raise the version in each release that changes this file or inbox_deferred.sql.
 create or replace function postrider.inbox_schema_version()
-returns integer language sql immutable set search_path = pg_catalog, pg_temp as $$ select 12 $$;
+returns integer language sql immutable set search_path = pg_catalog, pg_temp as $$ select 13 $$;
 comment on function postrider.inbox_schema_version is 'Returns the version of the inbox''s objects.';
 revoke execute on function postrider.inbox_schema_version from public;
 grant execute on function postrider.inbox_schema_version to postrider_consumer;

@@ -206,7 +206,7 @@ end if;
 create table if not exists postrider.inbox_turn (
     consumer   text not null,
     queue      text not null,
-    priority   smallint not null,
+    priority   smallint not null,  -- or -1, for all messages that have failed: see inbox_settle
     not_before timestamptz not null,
     primary key (consumer, queue, priority)
 );
@@ -216,6 +216,20 @@ if not exists (select from pg_class where relnamespace = to_regnamespace('postri
     step := 'comment on the table postrider.inbox_turn';
     comment on table postrider.inbox_turn is
         'Internal: when the deferred messages of a priority may next go ahead of more urgent ones. See inbox_turn_has_come.';
+end if;
+
+create table if not exists postrider.inbox_serial (
+    consumer text not null,
+    queue    text not null,
+    slot     smallint not null,
+    primary key (consumer, queue, slot)
+);
+
+if not exists (select from pg_class where relnamespace = to_regnamespace('postrider') and relname = 'inbox_serial'
+    and (obj_description(oid, 'pg_class') is not null or not pg_has_role(relowner, 'usage'))) then
+    step := 'comment on the table postrider.inbox_serial';
+    comment on table postrider.inbox_serial is
+        'Internal: rows that reveal an outdated snapshot in REPEATABLE READ. See inbox_require_fresh_snapshot.';
 end if;
 
 create table if not exists postrider.inbox_partitioned (
@@ -265,6 +279,18 @@ end
 $$;
 comment on function postrider.inbox_key is 'Internal: returns a key that identifies an aggregate of any length.';
 revoke execute on function postrider.inbox_key from public;
+
+-- Messages without an aggregate that are stored for their deliveries, and not for a failure, must keep their order. They
+-- form the line of their queue, which works like an aggregate. No aggregate has this key, because a source is never null.
+create or replace function postrider.inbox_line_key(consumer text, queue text)
+returns uuid language plpgsql stable set search_path = pg_catalog, pg_temp as $$
+begin
+    return postrider.inbox_key(consumer, null, queue, null);
+end
+$$;
+comment on function postrider.inbox_line_key is
+    'Internal: returns the key under which messages without an aggregate wait in their order of arrival.';
+revoke execute on function postrider.inbox_line_key from public;
 
 create or replace function postrider.inbox_require_read_committed()
 returns void language plpgsql set search_path = pg_catalog, pg_temp as $$
@@ -705,10 +731,41 @@ comment on function postrider.inbox_skip_discarded is
     'Internal: moves an aggregate''s sequence number past the discarded numbers that come next, and says whether it has.';
 revoke execute on function postrider.inbox_skip_discarded from public;
 
+-- The new head is due at once. An aggregate that is catching up starts with a little credit, so that the deliveries of a
+-- quiet one never wait. The caller has locked the aggregate.
+create or replace function postrider.inbox_promote_next(head postrider.inbox_deferred, catching_up boolean)
+returns void language plpgsql set search_path = pg_catalog, pg_temp
+set enable_seqscan = off set enable_bitmapscan = off set enable_sort = off set jit = off as $$
+begin
+    update postrider.inbox_deferred d
+        set state = 'retrying', due_at = clock_timestamp(), taken_at = null,
+            priority = case when catching_up then 1 else 2 end,
+            credit = case when catching_up then coalesce(head.credit + 1, 4) end
+        where d.number = (select n.number from postrider.inbox_deferred n
+            where n.key = head.key and (n.key, n.rank, n.number) > (head.key, head.rank, head.number)
+            order by n.rank, n.number limit 1);
+end
+$$;
+comment on function postrider.inbox_promote_next is 'Internal: makes the message behind a head the new head.';
+revoke execute on function postrider.inbox_promote_next from public;
+
+-- The function does nothing for a message that is not in a line. The caller has locked the aggregate.
+create or replace function postrider.inbox_leave_line(head postrider.inbox_deferred)
+returns void language plpgsql set search_path = pg_catalog, pg_temp set enable_seqscan = off as $$
+declare
+    own_key uuid := postrider.inbox_key(head.consumer, head.source, null, head.message_id);
+begin
+    if head.aggregate is null and head.key <> own_key then
+        update postrider.inbox_deferred d set key = own_key where d.number = head.number;
+        perform postrider.inbox_promote_next(head, catching_up => false);
+    end if;
+end
+$$;
+comment on function postrider.inbox_leave_line is 'Internal: lets the other messages of a line overtake its head.';
+revoke execute on function postrider.inbox_leave_line from public;
+
 -- A mismatch or a copy from another queue is kept for an operator, and any other message is deleted. If it was the head,
--- the next message becomes the head and is due at once. Unless an operator has discarded the message, the aggregate is then
--- catching up. It starts with a little credit, so that the deliveries of a quiet one never wait. The caller has locked the
--- aggregate.
+-- the aggregate is then catching up, unless an operator has discarded the message. The caller has locked the aggregate.
 create or replace function postrider.inbox_remove(message postrider.inbox_deferred, verdict text)
 returns void language plpgsql set search_path = pg_catalog, pg_temp
 set enable_seqscan = off set enable_bitmapscan = off set enable_sort = off set jit = off as $$
@@ -726,13 +783,7 @@ begin
     end if;
     perform postrider.inbox_skip_discarded(message);
     if message.state <> 'blocked' then
-        update postrider.inbox_deferred d
-            set state = 'retrying', due_at = clock_timestamp(), taken_at = null,
-                priority = case verdict when 'discarded' then 2 else 1 end,
-                credit = case when verdict <> 'discarded' then coalesce(message.credit + 1, 4) end
-            where d.number = (select n.number from postrider.inbox_deferred n
-                where n.key = message.key and (n.key, n.rank, n.number) > (message.key, message.rank, message.number)
-                order by n.rank, n.number limit 1);
+        perform postrider.inbox_promote_next(message, catching_up => verdict <> 'discarded');
     end if;
 end
 $$;
@@ -847,12 +898,57 @@ comment on function postrider.inbox_claim_in_order is
 revoke execute on function postrider.inbox_claim_in_order from public;
 grant execute on function postrider.inbox_claim_in_order to postrider_consumer;
 
+-- In REPEATABLE READ, the snapshot is taken before inbox_claim_from waits for its lock, so it can lack the work of the call
+-- that held the lock. A delivery therefore updates one row of inbox_serial, and a retry updates all rows of its queue.
+-- PostgreSQL raises a serialization failure if such a row has changed since the snapshot, and the caller starts again.
+-- SERIALIZABLE needs no such help.
+create or replace function postrider.inbox_require_fresh_snapshot(consumer text, queue text, is_retry boolean)
+returns void language plpgsql set search_path = pg_catalog, pg_temp
+set enable_seqscan = off set enable_bitmapscan = off set jit = off as $$
+#variable_conflict use_variable
+declare
+    slots constant integer := 32;
+    name  constant text := consumer || '/' || queue;
+    own   integer;
+begin
+    perform postrider.inbox_check(consumer, '-', '');
+    -- The later claims of a batch have held the lock since the first.
+    if current_setting('postrider.fresh_for', true) = name then
+        return;
+    end if;
+    if not is_retry then
+        -- A delivery gives way. During a backlog, a retry would otherwise always wait for one, and never get a fresh snapshot.
+        if exists (select from postrider.inbox_deferred d
+            where d.consumer = consumer and d.queue = (select postrider.inbox_owning_queue(consumer, queue))
+            and d.due_at between now() and now() + interval '11 seconds'
+            and d.running is not null and d.taken_at > now() - interval '10 seconds')
+        then
+            raise exception 'could not serialize access, because a retry of a deferred message goes first'
+                using errcode = 'serialization_failure';
+        end if;
+        -- The deliveries of replicas get different rows, so that they stay parallel.
+        for step in 1..slots loop
+            own := (pg_backend_pid() + step) % slots;
+            exit when pg_try_advisory_xact_lock(1886352259, hashtext(name || '/' || own));
+        end loop;
+    end if;
+    insert into postrider.inbox_serial
+        select consumer, queue, generate_series(coalesce(own, 0), coalesce(own, slots - 1))
+        on conflict on constraint inbox_serial_pkey do update set slot = excluded.slot;
+    perform set_config('postrider.fresh_for', name, true);
+end
+$$;
+comment on function postrider.inbox_require_fresh_snapshot is
+    'Internal: raises a serialization failure unless the transaction sees the calls that it has to follow.';
+revoke execute on function postrider.inbox_require_fresh_snapshot from public;
+
 -- The libraries claim with this function. It differs from inbox_claim_in_order in two ways:
 --
 --   * The inbox records the queue. A delivery that was handled from another queue gets the verdict defer instead of
 --     duplicate; see inbox_store_copy.
 --   * A caller that has one worker passes `serial`. Its retries then exclude the deliveries and the retries of all such
 --     callers, because a standby runs retries too. Deliveries do not exclude each other, so replicas stay parallel.
+--     A delivery without an aggregate gets the verdict defer while its queue has a line; see inbox_line_key.
 create or replace function postrider.inbox_claim_from(
     queue          text,
     serial         boolean,
@@ -878,6 +974,16 @@ begin
         -- The first lock shows inbox_take that the attempt is running while it waits for the second.
         perform pg_advisory_xact_lock_shared(1886352247, (taken % 2147483648)::integer);
         perform pg_advisory_xact_lock(1886352260, hashtext(consumer || '/' || queue));
+    end if;
+    if serial and current_setting('transaction_isolation') = 'repeatable read' then
+        perform postrider.inbox_require_fresh_snapshot(consumer, queue, is_retry => taken is not null);
+    end if;
+    if serial and taken is null and aggregate is null then
+        if postrider.inbox_last_rank(postrider.inbox_line_key(consumer, postrider.inbox_owning_queue(consumer, queue)))
+            is not null
+        then
+            return 'defer';
+        end if;
     end if;
     ignored := set_config('postrider.queue', queue, true);
     verdict := postrider.inbox_claim_in_order(
@@ -934,7 +1040,8 @@ grant execute on function postrider.inbox_start_in_order to postrider_consumer;
 --   mismatch  the verdict was mismatch
 --
 -- The reason `redelivered` stores a message without an attempt, before the broker's delivery limit can drop it. The first
--- attempt is two seconds later, so that the caller can store its other messages before a handler crashes the process.
+-- attempt is two seconds later, so that the caller can store its other messages before a handler crashes the process. If the
+-- message has no aggregate, it joins the line of its queue. So does one with the reason null, while there is a line.
 --
 -- The results are:
 --   retrying, blocked, stopped  the message is stored in this state, by this call or by an earlier one
@@ -968,6 +1075,7 @@ declare
     known     text;
     last_rank bigint;
     displaced bigint;
+    line      uuid;
     copy_of   text;
     may_hold  boolean := reason is null and current_setting('postrider.may_hold', true) = 'on';
 begin
@@ -997,6 +1105,13 @@ begin
         end if;
         message.key := postrider.inbox_key(consumer, source, aggregate, message_id);
         perform pg_advisory_xact_lock(1886352246, hashtext(message.key::text));
+        if aggregate is null and (reason is null or reason = 'redelivered') then
+            line := postrider.inbox_line_key(consumer, queue);
+            perform pg_advisory_xact_lock(1886352246, hashtext(line::text));
+            if reason = 'redelivered' or postrider.inbox_last_rank(line) is not null then
+                message.key := line;
+            end if;
+        end if;
         -- The stored message counts its own attempts from here on.
         delete from postrider.inbox i where i.ctid = (select o.ctid from postrider.inbox o
             where o.consumer = consumer and o.source = source and o.message_id = message_id
@@ -1114,6 +1229,7 @@ begin
                 last_error = 'the process crashed, froze or was killed while the handler was running',
                 stopped_at = moment, due_at = moment + interval '1 second', priority = 2, credit = null
             where d.number = head.number;
+        perform postrider.inbox_leave_line(head);
         return null;
     end if;
     update postrider.inbox_deferred d
@@ -1138,7 +1254,7 @@ revoke execute on function postrider.inbox_start_retry from public;
 --   idle   nothing is due: call again in about a second
 --   again  the call has only done housekeeping, or the next head was locked: call again at once
 --   alone  earlier attempts did not finish: call again with `alone` when no other handler is running
---   slow   another attempt has been running for long: call inbox_heartbeat, and then call again
+--   slow   another attempt has been running for long: call again at once
 --
 -- As in inbox_start_attempt, a crash is blamed on a message only if it ran alone. Three such crashes in a row stop it.
 -- A message has to run alone only after two unfinished attempts in a row, so that one kill holds up nothing.
@@ -1175,6 +1291,8 @@ declare
     first_due  timestamptz;
     priorities integer[] := '{}';
     preferred  integer;
+    serial_key integer := hashtext(consumer || '/' || queue);
+    resume_at  timestamptz;
     candidate  record;
     head       postrider.inbox_deferred;
     contended  boolean := false;
@@ -1194,9 +1312,9 @@ begin
         end if;
         marks := array['-infinity', moment];
     end if;
-    -- If the server crashes before this commit is on disk, the message is only taken again.
+    -- The attempt must count even if it crashes the server. After a failover, the message is only taken again.
     if pg_current_xact_id_if_assigned() is null then
-        perform set_config('synchronous_commit', 'off', true);
+        perform set_config('synchronous_commit', 'local', true);
     end if;
 
     select d.due_at into first_due from postrider.inbox_deferred d
@@ -1205,6 +1323,12 @@ begin
     if found then
         select due.* into starts, priorities
             from postrider.inbox_due_priorities(consumer, queue, first_due, moment, marks[3:]) due;
+        -- With one worker, messages that have failed wait for the pause from inbox_settle, and for a retry that is running.
+        select t.not_before into resume_at from postrider.inbox_turn t
+            where t.consumer = consumer and t.queue = queue and t.priority = -1;
+        if found and (resume_at > moment or not pg_try_advisory_xact_lock_shared(1886352260, serial_key)) then
+            priorities := array(select priority from unnest(priorities) priority where priority <= 2);
+        end if;
     end if;
 
     verdict := 'idle';
@@ -1264,6 +1388,9 @@ grant execute on function postrider.inbox_take to postrider_consumer;
 --
 -- The inbox decides whether the message was handled, so a commit whose answer was lost is recognised, and the same
 -- call can be repeated. The result is the message's new state, or `handled` if it is no longer stored.
+--
+-- A caller that claims with `serial` sets postrider.serial to on, because deliveries have waited for its attempt. After a
+-- failure, they get as much time as the attempt took before inbox_take returns another message that has failed.
 create or replace function postrider.inbox_settle(
     number    bigint,
     attempt   bigint,
@@ -1326,6 +1453,18 @@ begin
             stopped_at = message.stopped_at, due_at = message.due_at, credit = message.credit,
             failed_seconds = message.failed_seconds, priority = postrider.inbox_priority(message)
         where d.number = number;
+    -- The pauses before the fifth attempt add up to about as long as a loop tries a message in place.
+    if message.state = 'stopped' or message.attempts >= 5 then
+        perform postrider.inbox_leave_line(message);
+    end if;
+    -- Callers poll once a second, so failures that are short share one pause. An outage can make an attempt last for hours.
+    if reason is not null and current_setting('postrider.serial', true) = 'on' then
+        insert into postrider.inbox_turn values (message.consumer, message.queue, -1, '-infinity') on conflict do nothing;
+        update postrider.inbox_turn t
+            set not_before = least(clock_timestamp() + interval '3 minutes',
+                greatest(t.not_before, message.taken_at - interval '1 second') + 2 * (clock_timestamp() - message.taken_at))
+            where t.consumer = message.consumer and t.queue = message.queue and t.priority = -1;
+    end if;
     -- All other handlers have waited for this attempt. They get time to catch up before the next message runs alone.
     if message.running = 'alone' and reason is not null then
         calm_until := clock_timestamp() + 5 * duration;

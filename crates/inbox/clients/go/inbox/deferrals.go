@@ -80,9 +80,13 @@ func (d *deferrals) deferDelivery(ctx context.Context, j *job) (string, error) {
 // settle ends a retry. It needs no proof, because the message stays in the database if this transaction is lost.
 func (d *deferrals) settle(ctx context.Context, j *job) (string, error) {
 	const query = `select postrider.inbox_settle($1, $2, $3::bigint * interval '1 microsecond',
-		nullif($4::text, ''), nullif($5::text, ''))`
+		nullif($4::text, ''), nullif($5::text, '')) from set_config('postrider.serial', $6, true)`
+	serial := "off"
+	if d.config.Workers == 1 {
+		serial = "on"
+	}
 	return withStorable(j.step.cause.text, func(text string) (string, error) {
-		return d.fetch(ctx, query, j.taken.Number, j.taken.Attempt, d.config.RetryFor.Microseconds(), j.step.reason, text)
+		return d.fetch(ctx, query, j.taken.Number, j.taken.Attempt, d.config.RetryFor.Microseconds(), j.step.reason, text, serial)
 	})
 }
 

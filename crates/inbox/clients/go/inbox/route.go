@@ -16,29 +16,11 @@ func (m Delivery) withOriginalRoute() Delivery {
 	if m.Exchange != "" {
 		return m
 	}
-	original := m.parkedRoute()
-	// A route through the default exchange comes last, because it may be that of an earlier return.
-	if original == nil || original.exchange == "" {
-		resent := asRoute(m.Headers["postrider_exchange"], m.Headers["postrider_routing_key"])
-		queue := cmp.Or(original, &route{key: m.RoutingKey}).key
-		original = cmp.Or(resent, m.deadRoute(queue), original)
-	}
-	if original != nil {
+	resent := asRoute(m.Headers["postrider_exchange"], m.Headers["postrider_routing_key"])
+	if original := cmp.Or(resent, m.deadRoute(m.RoutingKey)); original != nil {
 		m.Exchange, m.RoutingKey = original.exchange, original.key
 	}
 	return m
-}
-
-// parkedRoute ignores headers that were copied from another message. Releases before 0.12 recorded no id.
-func (m Delivery) parkedRoute() *route {
-	isOwn := m.Headers["inbox_parked_queue"] == m.RoutingKey
-	if id, hasID := m.Headers["inbox_parked_message_id"]; hasID {
-		isOwn = id == m.ID
-	}
-	if !isOwn {
-		return nil
-	}
-	return asRoute(m.Headers["inbox_parked_exchange"], m.Headers["inbox_parked_routing_key"])
 }
 
 // deadRoute is the route by which the message had reached the queue before the broker dead-lettered it.

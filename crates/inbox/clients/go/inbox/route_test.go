@@ -3,7 +3,6 @@ package inbox
 import (
 	"cmp"
 	"encoding/json"
-	"maps"
 	"os"
 	"testing"
 
@@ -52,13 +51,6 @@ func TestAMessageKeepsItsRoute(t *testing.T) {
 				t.Fatal(err)
 			}
 			check("deferred", stored)
-			for _, queue := range []string{"reports", "elsewhere"} {
-				maps.Copy(message.Headers, amqp.Table{
-					"inbox_parked_queue": "reports", "inbox_parked_message_id": m.ID,
-					"inbox_parked_exchange": m.Exchange, "inbox_parked_routing_key": m.RoutingKey,
-				})
-				m = check("moved to "+queue, Delivery{Message: message, RoutingKey: queue})
-			}
 		})
 	}
 }

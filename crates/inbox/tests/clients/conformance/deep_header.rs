@@ -1,4 +1,4 @@
-//! A message whose header is too deep for the AMQP client stays in its queue.
+//! A message whose header is too deep for the AMQP client is stored, or stays in its queue if the client fails.
 
 use std::process::Command;
 
@@ -34,11 +34,21 @@ async fn check(kind: Loop) -> Result<()> {
     publish.args(["-c", PUBLISH, env.queue.url(), env.queue.name()]);
     run(publish).await?;
     let consumer = Subject { kind, mode: Mode::SINGLE }.start(&env).await?;
-    if matches!(kind, Loop::TypeScript | Loop::Rust) {
-        return env.expect_handled("E-1").await;
+    match kind {
+        Loop::TypeScript | Loop::Rust => env.expect_handled("E-1").await,
+        Loop::Python | Loop::Asyncio => {
+            env.wait_stored("- stopped invalid").await?;
+            assert_eq!(
+                env.text("select encode(body, 'escape') from postrider.inbox_deferred").await?,
+                "body"
+            );
+            env.expect_handled("").await
+        }
+        Loop::Go | Loop::Java => {
+            consumer.wait_line("cannot consume from").await?;
+            drop(consumer);
+            let is_back = async || Ok((env.queue.depth().await? == 1).then_some(()));
+            eventually("the message to be back", LIMIT, is_back).await
+        }
     }
-    consumer.wait_line("cannot consume from").await?;
-    drop(consumer);
-    eventually("the message to be back", LIMIT, async || Ok((env.queue.depth().await? == 1).then_some(())))
-        .await
 }

@@ -25,6 +25,20 @@ const READ_AND_WRITE: &str = "
         update report set counter = seen + 1;
     end $$";
 
+/// Gives two invoices one number if two calls overlap, or if a call has an old snapshot. Every fifth call fails.
+const NUMBER_INVOICE: &str = "
+    create table invoice (number bigint);
+    grant all on invoice to public;
+    create function number_invoice() returns void language plpgsql as $$
+    begin
+        insert into invoice select count(*) + 1 from invoice;
+        perform pg_sleep(0.04);
+        if nextval('flaky_calls') % 5 = 1 then
+            raise 'out of stock';
+        end if;
+    end $$;
+    alter role ROLE set default_transaction_isolation = 'repeatable read'";
+
 /// Receives all messages ten times, and acknowledges none.
 const WEAR_OUT: &str = r#".venv/bin/python - <<'END'
 import os, time, pika
@@ -59,6 +73,39 @@ pub(super) async fn with_one_worker_a_retry_runs_beside_no_other_call(subject: S
     env.wait_handled(MESSAGES + 1).await
 }
 
+pub(super) async fn one_worker_is_serial_at_repeatable_read(subject: Subject) -> Result<()> {
+    const MESSAGES: usize = 60;
+    let env = TestEnv::with_queue(ORDERED).await?;
+    env.execute(NUMBER_INVOICE).await?;
+    let subject = subject.with_workers(1);
+    let (active, standby) = tokio::try_join!(subject.start(&env), subject.start(&env))?;
+    tokio::try_join!(active.wait_status("ready"), standby.wait_status("ready"))?;
+    env.send((0..MESSAGES).map(|id| alone(&id.to_string(), "query", "select number_invoice()"))).await?;
+    env.wait_handled(MESSAGES).await?;
+    assert_eq!(env.text("select count(distinct number) from invoice").await?, MESSAGES.to_string());
+    Ok(())
+}
+
+/// Five messages fail after two seconds each, so one of them is always due.
+pub(super) async fn failing_retries_leave_half_of_the_time_to_deliveries(subject: Subject) -> Result<()> {
+    const HEALTHY: usize = 200;
+    const FAILURES: &str = "select last_value - 5 from flaky_calls";
+    let env = TestEnv::with_queue(ORDERED).await?;
+    // The first attempts fail at once.
+    let time_out =
+        "select 1 / length(pg_sleep(case when nextval('flaky_calls') > 5 then 2 else 0 end)::text)";
+    let subject = subject.with_workers(1);
+    let (active, standby) = tokio::try_join!(subject.start(&env), subject.start(&env))?;
+    tokio::try_join!(active.wait_status("ready"), standby.wait_status("ready"))?;
+    env.send((0..5).map(|id| alone(&format!("failing {id}"), "query", time_out))).await?;
+    env.wait_until(&format!("select ({FAILURES}) > 0")).await?;
+    env.send((0..HEALTHY).map(|id| alone(&id.to_string(), "query", "select pg_sleep(0.01)"))).await?;
+    // Without the pauses, each retry lets one delivery pass.
+    env.wait_until(&format!("select count(*) = {HEALTHY} or ({FAILURES}) > 15 from handled")).await?;
+    assert_eq!(env.text("select count(*) from handled").await?, HEALTHY.to_string(), "{subject:?}");
+    Ok(())
+}
+
 pub(super) async fn a_message_without_an_aggregate_keeps_its_place_for_some_attempts(
     subject: Subject,
 ) -> Result<()> {
@@ -75,9 +122,7 @@ pub(super) async fn messages_near_the_delivery_limit_are_stored_before_an_attemp
 ) -> Result<()> {
     let env = TestEnv::new().await?;
     env.send([typed("a", "good"), typed("b", "good")]).await?;
-    let mut wear_out = Project::of_library(Language::Python).await?.shell(WEAR_OUT);
-    wear_out.env("AMQP_URL", env.queue.url()).env("QUEUE", env.queue.name()).env("COUNT", "2");
-    run(wear_out).await?;
+    wear_out(&env, 2).await?;
     let consumer = subject.start(&env).await?;
     consumer.wait_line("outcome b process").await?;
     for id in ["a", "b"] {
@@ -85,6 +130,25 @@ pub(super) async fn messages_near_the_delivery_limit_are_stored_before_an_attemp
         assert_eq!(consumer.lines(&format!("outcome {id} ")), expected, "{subject:?}");
     }
     Ok(())
+}
+
+pub(super) async fn messages_near_the_delivery_limit_keep_their_order_without_an_aggregate(
+    subject: Subject,
+) -> Result<()> {
+    let env = TestEnv::new().await?;
+    let ids: Vec<_> = (0..20).map(|id: u32| id.to_string()).collect();
+    let mut messages = ids.iter().map(|id| Message { headers: Vec::new(), ..message(id) });
+    env.send(messages.by_ref().take(5)).await?;
+    wear_out(&env, 5).await?;
+    env.send(messages).await?;
+    let _consumer = subject.with_workers(1).start(&env).await?;
+    env.expect_handled(&ids.join(" ")).await
+}
+
+async fn wear_out(env: &TestEnv, count: usize) -> Result<()> {
+    let mut script = Project::of_library(Language::Python).await?.shell(WEAR_OUT);
+    script.env("AMQP_URL", env.queue.url()).env("QUEUE", env.queue.name()).env("COUNT", count.to_string());
+    run(script).await
 }
 
 /// The limit is the default of RabbitMQ 4, and the messages need about thirty restarts in all.

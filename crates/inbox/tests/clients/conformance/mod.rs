@@ -21,6 +21,7 @@ mod sessions;
 mod standby;
 mod status;
 mod synchronous_commit;
+mod time_limit;
 mod tls;
 mod verdicts;
 mod workers;
@@ -78,6 +79,9 @@ macro_rules! side_by_side {
 
 side_by_side! {
     defaults::with_one_worker_a_retry_runs_beside_no_other_call,
+    defaults::one_worker_is_serial_at_repeatable_read,
+    defaults::failing_retries_leave_half_of_the_time_to_deliveries,
+    defaults::messages_near_the_delivery_limit_keep_their_order_without_an_aggregate,
     defaults::a_message_without_an_aggregate_keeps_its_place_for_some_attempts,
     defaults::messages_near_the_delivery_limit_are_stored_before_an_attempt,
     defaults::many_crashes_make_the_broker_drop_no_message,
@@ -109,13 +113,15 @@ side_by_side! {
     standby::a_standby_that_recovers_first_takes_over,
     standby::an_idle_standby_without_its_database_leaves,
     standby::a_long_outage_blocks_no_standby,
-    healthy::short_statements_through_a_full_pooler_run_once,
+    standby::an_auto_delete_queue_survives_an_outage_of_its_only_consumer,
     healthy::slow_phases_run_once,
     healthy::a_busy_process_runs_each_handler_once,
-    healthy::slow_retries_end_no_request_of_a_neighbour,
+    time_limit::a_hung_handler_fails_at_its_time_limit,
+    time_limit::many_stuck_calls_make_a_loop_unready,
+    time_limit::a_frozen_process_gives_up_its_message,
+    time_limit::a_silent_connection_is_replaced_during_a_commit,
     handlers::a_message_that_crashes_the_process_is_stopped_and_no_other,
     handlers::a_shutdown_during_a_handler_costs_no_attempt,
-    handlers::a_frozen_process_is_replaced_and_a_slow_one_is_not,
     handlers::the_consumer_timeout_does_not_reorder_an_aggregate,
     handlers::a_classic_queue_works_with_a_prefetch,
     handlers::a_second_broker_url_works,
@@ -163,8 +169,9 @@ complement! {
     healthy::slow_phases_run_once,
     healthy::a_busy_process_runs_each_handler_once,
     handlers::a_shutdown_during_a_handler_costs_no_attempt,
-    handlers::a_frozen_process_is_replaced_and_a_slow_one_is_not,
     handlers::the_consumer_timeout_does_not_reorder_an_aggregate,
+    time_limit::a_hung_handler_fails_at_its_time_limit,
+    time_limit::a_frozen_process_gives_up_its_message,
 }
 
 /// Runs a scenario for every loop at once.

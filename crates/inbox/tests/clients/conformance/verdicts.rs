@@ -115,17 +115,12 @@ async fn a_failed_first_number_stays_the_baseline(env: &TestEnv) -> Result<()> {
 /// `parked retry`, `replay --queue` and a shovel publish through the default exchange. Headers name the original route.
 async fn a_returned_message_has_its_original_route(env: &TestEnv, consumer: &Consumer) -> Result<()> {
     env.execute("select setval('flaky_calls', 2)").await?;
-    for prefix in ["postrider", "inbox_parked"] {
-        let mut returned = typed(prefix, "echo");
-        returned.headers.push(text_header(&format!("{prefix}_exchange"), "shop"));
-        returned.headers.push(text_header(&format!("{prefix}_routing_key"), "order.placed"));
-        if prefix == "inbox_parked" {
-            returned.headers.push(text_header("inbox_parked_message_id", prefix));
-        }
-        env.send([returned]).await?;
-        consumer.wait_line(&format!("seen {prefix} exchange=shop routing_key=order.placed ")).await?;
-    }
-    env.expect_handled("postrider inbox_parked").await
+    let mut returned = typed("returned", "echo");
+    returned.headers.push(text_header("postrider_exchange", "shop"));
+    returned.headers.push(text_header("postrider_routing_key", "order.placed"));
+    env.send([returned]).await?;
+    consumer.wait_line("seen returned exchange=shop routing_key=order.placed ").await?;
+    env.expect_handled("returned").await
 }
 
 async fn poison_stops_at_once(env: &TestEnv) -> Result<()> {

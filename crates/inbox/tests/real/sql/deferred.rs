@@ -1,7 +1,8 @@
 //! The rules and the cost of `sql/inbox_deferred.sql` that the model test does not cover.
 
 use anyhow::{Context as _, Result};
-use testenv::Sql;
+use postrider_inbox::INBOX_SQL;
+use testenv::{Postgres, PostgresOptions, Sql};
 use tokio_postgres::SimpleQueryMessage;
 
 use super::fixture::InboxDatabase;
@@ -43,6 +44,25 @@ async fn pauses_grow_to_minutes_and_end_with_retry_for() -> Result<()> {
     assert_eq!(text(&sql, &(age("23:59") + &pause("'0 s' and '61 s'"))).await?, "retrying t");
     assert_eq!(text(&sql, &age("24:00")).await?, "stopped");
     assert_eq!(text(&sql, &format!("select inbox_retry(1); {FAIL_AGAIN}")).await?, "retrying retrying");
+    Ok(())
+}
+
+#[tokio::test]
+async fn an_attempt_that_crashes_the_server_is_counted() -> Result<()> {
+    let mut options = PostgresOptions { fsync: false, ..PostgresOptions::default() };
+    // Nothing but a commit writes the WAL before the crash.
+    options.settings.push(("wal_writer_delay".to_owned(), "10s".to_owned()));
+    options.settings.push(("synchronous_commit".to_owned(), "on".to_owned()));
+    let server = Postgres::start(options).await?;
+    let sql = server.connect("postgres").await?;
+    text(&sql, &format!("{INBOX_SQL}; set search_path = postrider; {}", defer("a", "'failed'"))).await?;
+    text(&sql, "update inbox_deferred set due_at = now()").await?;
+    assert_eq!(text(&sql, "select attempt from inbox_take('c')").await?, "1");
+    server.crash().await?;
+    let settle = "select postrider.inbox_settle(1, 1, '1 day', 'failed');
+        select attempts from postrider.inbox_deferred";
+    let sql = server.connect("postgres").await?;
+    assert_eq!(text(&sql, settle).await?, "retrying 2");
     Ok(())
 }
 

@@ -8,6 +8,7 @@ mod deferred_progress;
 mod encodings;
 mod fixture;
 mod freeze;
+mod one_worker;
 mod prune;
 mod round_trips;
 mod sequence;
