@@ -1,7 +1,7 @@
 //! Lends database connections, and cleans up after those that have failed.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use tokio::task::JoinSet;
@@ -22,15 +22,6 @@ pub(crate) const LOCK_WAIT: Duration = Duration::from_secs(3);
 /// The time by which the server gives up a lock before the deadline passes.
 const GRACE: Duration = Duration::from_secs(5);
 
-/// What a connection's transactions must override.
-#[derive(Debug, Default)]
-pub(crate) struct Profile {
-    /// The `SET LOCAL` statements that start each transaction.
-    pub(crate) overrides: String,
-    /// Other systems refuse or log the settings that watch the socket.
-    pub(crate) is_linux: bool,
-}
-
 pub(crate) struct Connections {
     pub(crate) driver: Box<dyn Driver>,
     pub(crate) waits: Waits,
@@ -44,9 +35,7 @@ pub(crate) struct Connections {
 #[derive(Default)]
 struct State {
     /// The consumer's own connections, of which the last was used most recently.
-    idle: VecDeque<(Box<dyn RawConnection>, Arc<Profile>, Instant)>,
-    /// The profile of all connections from the application's pool. It is detected again after any failure.
-    pool_profile: Option<Arc<Profile>>,
+    idle: VecDeque<(Box<dyn RawConnection>, Instant)>,
     /// The pool tests a connection that it takes back, which must not delay a worker.
     releases: JoinSet<()>,
 }
@@ -68,43 +57,33 @@ impl Connections {
         self.waits.deadline.saturating_sub(GRACE).max(LOCK_WAIT)
     }
 
-    /// Returns a connection, with its profile if that is known.
-    pub(crate) async fn lend(&self) -> Result<(Box<dyn RawConnection>, Option<Arc<Profile>>), BoxError> {
-        let reusable = std::iter::from_fn(|| self.state().idle.pop_back()).find(|(raw, ..)| !raw.is_broken());
-        if let Some((raw, profile, _)) = reusable {
-            return Ok((raw, Some(profile)));
+    /// Returns an idle connection, or gets another from the driver.
+    pub(crate) async fn lend(&self) -> Result<Box<dyn RawConnection>, BoxError> {
+        let reusable = std::iter::from_fn(|| self.state().idle.pop_back()).find(|(raw, _)| !raw.is_broken());
+        if let Some((raw, _)) = reusable {
+            return Ok(raw);
         }
-        match Panic::catch("the code that connects", self.driver.database()).await? {
-            Ok(raw) => Ok((raw, self.state().pool_profile.clone())),
-            Err(error) => {
-                if error.is::<Unanswered>() {
-                    self.discard_idle();
-                }
-                Err(error)
+        Panic::catch("the code that connects", self.driver.database()).await?.inspect_err(|error| {
+            if error.is::<Unanswered>() {
+                self.discard_idle();
             }
-        }
+        })
     }
 
     /// Takes back a connection that works.
-    pub(crate) fn release(&self, raw: Box<dyn RawConnection>, profile: Arc<Profile>) {
+    pub(crate) fn release(&self, raw: Box<dyn RawConnection>) {
         let mut state = self.state();
         if self.driver.pool().is_none() {
-            state.idle.push_back((raw, profile, Instant::now()));
-            if state.idle.len() > self.workers && state.idle[0].2.elapsed() > MAX_IDLE {
+            state.idle.push_back((raw, Instant::now()));
+            if state.idle.len() > self.workers && state.idle[0].1.elapsed() > MAX_IDLE {
                 state.idle.pop_front();
             }
             return;
         }
-        state.pool_profile = Some(profile);
         let limit = self.waits.deadline;
         // A connection that does not answer in time is closed.
         state.releases.spawn(async move { timeout(limit, raw.release()).await.unwrap_or_default() });
         while state.releases.try_join_next().is_some() {}
-    }
-
-    /// Notes that a connection was closed instead of released.
-    pub(crate) fn on_discarded(&self) {
-        self.state().pool_profile = None;
     }
 
     /// Closes the idle connections after one has gone silent or led to a standby. They probably share its fate, and each

@@ -4,32 +4,17 @@
 //! Nothing is set for the session. Behind a transaction pooler, a session setting would be missing from the next
 //! transaction and would leak to other clients. In the application's pool, it would leak to the application.
 
-use std::sync::Arc;
 use std::time::Duration;
 
-use tokio_postgres::types::Type;
-
-use super::connections::{Connections, LOCK_WAIT, Profile};
+use super::connections::{Connections, LOCK_WAIT};
 use super::judge::Phase;
 use super::transaction::{GUARD, State, Transaction, Usage};
 use crate::consumer::database::driver::{RawConnection, Row};
 use crate::consumer::errors::{BoxError, is_read_only};
 use crate::inbox::Parameters;
 
-/// Builds the statements that disable the timeouts in effect, or with `$1` all that the server has. The library sets
-/// its own where it needs them, and `handle_limit` bounds the handler.
-const PROFILE: &str = "
-    select coalesce(string_agg(format('set local %s = 0;', name), ''), '') as statements,
-        version() like '%linux%' as is_linux
-    from unnest(array['statement_timeout', 'lock_timeout', 'transaction_timeout']) as name,
-        current_setting(name, true) as setting
-    where setting <> '0' or ($1 and setting is not null)";
-
-/// An abandoned statement holds its claim until it ends, so the server should notice a disconnect.
-const DETECT_DISCONNECT: &str = "set local client_connection_check_interval = '1s';";
-
 /// A transaction without a handler has no reason to be idle, so the server can end it if the client is cut off.
-const SHORT_CALL: &str = "set local idle_in_transaction_session_timeout = '20s';";
+const SHORT_CALL: Duration = Duration::from_secs(20);
 
 /// Only a commit that has a ticket may wait for a standby, because any other is abandoned at the deadline.
 const LOCAL_COMMIT: &str = "set local synchronous_commit = local;";
@@ -47,23 +32,16 @@ enum Durability {
 
 /// Dropping a loan releases its connection, or closes it if it has failed or is inside a transaction.
 pub(crate) struct Loan<'a> {
-    /// This is `None` until there is a connection, and in the destructor.
+    /// This is `None` only in the destructor.
     raw: Option<Box<dyn RawConnection>>,
-    profile: Arc<Profile>,
     usage: Usage<'a>,
 }
 
 impl Connections {
     pub(crate) async fn borrow(&self) -> Result<Loan<'_>, BoxError> {
         let usage = Usage::new(self);
-        let mut loan = Loan { raw: None, profile: Arc::default(), usage };
-        let (raw, profile) = loan.usage.watch.wait(Phase::Starting, self.lend()).await?;
-        loan.raw = Some(raw);
-        loan.profile = match profile {
-            Some(profile) => profile,
-            None => Arc::new(loan.detect_profile().await?),
-        };
-        Ok(loan)
+        let raw = usage.watch.wait(Phase::Starting, self.lend()).await?;
+        Ok(Loan { raw: Some(raw), usage })
     }
 
     /// Like [`Loan::call`], on any connection.
@@ -111,13 +89,11 @@ impl Loan<'_> {
     ) -> Result<Row, BoxError> {
         // A wait for a lock must end with its own error.
         let statement_limit = self.usage.connections.claim_wait() + Duration::from_secs(1);
-        let mut setup = set_timeout("lock_timeout", lock_wait)
-            + &set_timeout("statement_timeout", statement_limit)
-            + SHORT_CALL;
+        let mut setup = limits(lock_wait, statement_limit, SHORT_CALL);
         if durability == Durability::Local {
             setup.push_str(LOCAL_COMMIT);
         }
-        let mut transaction = self.begin(true, &setup).await?;
+        let mut transaction = self.begin(true, setup).await?;
         let row = match transaction.query_one(call, parameters).await {
             Ok(row) => row,
             Err(error) => return Err(transaction.fail(error).await),
@@ -129,17 +105,9 @@ impl Loan<'_> {
     }
 
     /// Begins a transaction that a handler cannot commit. Its claim has to reset `lock_timeout`.
-    ///
-    /// The server ends the session if the process is silent for longer than `handle_limit`, whether it owes a statement
-    /// or has stopped reading a result. Neither timeout ends a wait for a standby.
     pub(crate) async fn begin_guarded(&mut self, lock_wait: Duration) -> Result<Transaction<'_>, BoxError> {
         let limit = self.usage.connections.handle_limit + SERVER_MARGIN;
-        let mut setup = set_timeout("lock_timeout", lock_wait)
-            + &set_timeout("idle_in_transaction_session_timeout", limit);
-        if self.profile.is_linux {
-            setup.push_str(&set_timeout("tcp_user_timeout", limit));
-        }
-        self.begin(false, &(setup + GUARD)).await
+        self.begin(false, limits(lock_wait, limit, limit) + GUARD).await
     }
 
     /// Resolves [`State::GivenUp`]. If the server still has the transaction, the handler cannot have written outside it,
@@ -155,11 +123,9 @@ impl Loan<'_> {
         }
     }
 
-    async fn begin(&mut self, read_committed: bool, last_setup: &str) -> Result<Transaction<'_>, BoxError> {
+    async fn begin(&mut self, read_committed: bool, setup: String) -> Result<Transaction<'_>, BoxError> {
         let usage = &self.usage;
         let raw = self.raw.as_mut().filter(|_| !usage.is_open()).ok_or("the database connection was lost")?;
-        let setup =
-            format!("{} set local postrider.any_isolation = on; {last_setup}", self.profile.overrides);
         usage.on_begin();
         match usage.wait(Phase::Starting, raw.begin(read_committed, setup)).await {
             Ok(raw) => Ok(Transaction::new(raw, usage)),
@@ -171,38 +137,34 @@ impl Loan<'_> {
             }
         }
     }
-
-    async fn detect_profile(&mut self) -> Result<Profile, BoxError> {
-        // One profile serves all connections of the application's pool, whose sessions can differ.
-        let is_shared = self.usage.connections.driver.pool().is_some();
-        let mut transaction = self.begin(true, "").await?;
-        let row = transaction.query_one(PROFILE, &[(&is_shared, Type::BOOL)]).await?;
-        transaction.roll_back().await?;
-        let mut profile =
-            Profile { overrides: row.try_get("statements")?, is_linux: row.try_get("is_linux")? };
-        if profile.is_linux {
-            profile.overrides.push_str(DETECT_DISCONNECT);
-        }
-        Ok(profile)
-    }
 }
 
 impl Drop for Loan<'_> {
     fn drop(&mut self) {
-        let (usage, is_aborted) = (&self.usage, self.is_aborted());
-        if is_aborted {
-            usage.connections.discard_idle();
-        }
-        let Some(raw) = self.raw.take() else { return };
-        if usage.is_reusable() && !is_aborted && !raw.is_broken() {
-            usage.connections.release(raw, Arc::clone(&self.profile));
-        } else {
-            usage.connections.on_discarded();
+        let connections = self.usage.connections;
+        if self.is_aborted() {
+            connections.discard_idle();
+        } else if let Some(raw) = self.raw.take().filter(|raw| self.usage.is_reusable() && !raw.is_broken()) {
+            connections.release(raw);
         }
     }
 }
 
-/// Returns a statement that sets a timeout. PostgreSQL takes 0 for none, and has 31 bits for the milliseconds.
-fn set_timeout(name: &str, limit: Duration) -> String {
-    format!("set local {name} = {};", limit.as_millis().clamp(1, (1 << 31) - 1))
+/// Returns the statements that start each transaction.
+///
+/// The server ends the session if the process owes it a statement for the time `silence`, or leaves a result unread for
+/// as long. It also ends a running statement soon after the connection is closed. None of this ends a wait for a standby.
+/// Other systems than Linux refuse or log the settings for the socket, and `transaction_timeout` needs PostgreSQL 17.
+fn limits(lock_wait: Duration, statement: Duration, silence: Duration) -> String {
+    // PostgreSQL takes 0 for no timeout, and has 31 bits for the milliseconds.
+    let [lock_wait, statement, silence] =
+        [lock_wait, statement, silence].map(|limit| limit.as_millis().clamp(1, (1 << 31) - 1));
+    format!(
+        "set local lock_timeout = {lock_wait}; set local statement_timeout = {statement}; \
+        set local idle_in_transaction_session_timeout = {silence}; set local postrider.any_isolation = on; \
+        select case when current_setting('transaction_timeout', true) <> '0' \
+            then set_config('transaction_timeout', '0', true) end, \
+        case when version() like '%linux%' then concat(set_config('tcp_user_timeout', '{silence}', true), \
+            set_config('client_connection_check_interval', '1000', true)) end;"
+    )
 }
