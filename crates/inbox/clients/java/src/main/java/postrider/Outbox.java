@@ -13,8 +13,14 @@ import java.util.Objects;
 import java.util.TreeMap;
 import java.util.UUID;
 
-/** Writes events that the Postrider relay publishes after they are committed. */
+/**
+ * Writes events that the Postrider relay publishes after they are committed. Each method throws
+ * {@link IllegalStateException} for a connection in auto-commit mode, and for one whose Spring transaction has ended.
+ */
 public final class Outbox {
+    private static final boolean HAS_SPRING =
+            Outbox.class.getResource("/org/springframework/jdbc/datasource/ConnectionHolder.class") != null;
+
     private Outbox() {}
 
     /** Writes an event in the caller's transaction and returns its id. */
@@ -127,7 +133,11 @@ public final class Outbox {
     private static void checkTransaction(String function, Connection database) throws SQLException {
         Query.requireOpen(database);
         if (database.getAutoCommit()) {
-            throw new IllegalStateException(function + " must commit with your other writes: turn auto-commit off");
+            throw new IllegalStateException(function + " must commit with your other writes: call it in a"
+                    + " @Transactional method, or turn auto-commit off for this connection and commit it yourself");
+        }
+        if (HAS_SPRING) {
+            SpringScope.check(function, database);
         }
     }
 }

@@ -128,7 +128,8 @@ final class Proof {
         }
     }
 
-    private static boolean isInTransaction(Connection database) {
+    /** Asks the driver, and sends no statement. */
+    static boolean isInTransaction(Connection database) {
         try {
             return database.unwrap(BaseConnection.class).getTransactionState() != TransactionState.IDLE;
         } catch (SQLException | RuntimeException hidden) {

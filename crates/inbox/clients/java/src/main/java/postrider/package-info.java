@@ -16,7 +16,7 @@
  * <dd>Query, Transactions, SpringTransactions, SpringHooks, Pool, Hikari, Loan, Copies, Proof, CurrentCommit,
  * DatabaseUrl, UrlParts, Redaction
  * <dt>Outbox
- * <dd>Outbox, EventChecks, Cause
+ * <dd>Outbox, EventChecks, Cause, SpringScope
  * <dt>Watchdog
  * <dd>Judge, Watch, Watchdog, Heartbeats, SessionQueries, Calls
  * <dt>Handling
