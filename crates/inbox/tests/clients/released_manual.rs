@@ -31,7 +31,6 @@ repeat! {
     python_sqlalchemy_asyncio: orms::sqlalchemy_asyncio,
     typescript: || check_page(Language::TypeScript),
     typescript_drizzle: orms::drizzle,
-    typescript_nestjs: frameworks::nestjs,
     typescript_node_test: testing::node_example,
     typescript_prisma: orms::prisma,
     typescript_prisma8: orms::prisma8,

@@ -52,11 +52,10 @@ export async function consume<T>(
     );
   }
   const [database, pool] = open(options);
-  const runner = new Runner(inbox, database, options, { workers, isAttended: true });
+  const runner = new Runner(inbox, database, options, workers);
   const retries = new Retries(runner);
   const { reporter } = runner;
   for (const line of [...pool.warnings, ...queue.warnings]) reporter.warnOnce(line);
-  const { watchdog } = runner.calls;
   const health = new Health(options.status ?? new Status(), reporter.metrics, reporter);
   reporter.health = health;
 
@@ -76,7 +75,6 @@ export async function consume<T>(
     signal?.removeEventListener('abort', stop);
     stop();
     await retrying;
-    watchdog.close();
     await pool.close();
   }
 }

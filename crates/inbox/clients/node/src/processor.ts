@@ -40,47 +40,51 @@ export function open<T>(options: AnyOptions<T>): [Source<T>, Pool] {
 }
 
 /**
- * Handles one message at a time, in call order, on its own connection or in the transactions of `database`.
+ * Handles the messages that a framework has received, one at a time and in call order, on its own connections or in
+ * the transactions of `database`.
  *
- * It defers a message that fails only once `runDue` has been called, or if it has the option `retryForMs`. Until then,
- * nothing would retry that message, so `process` keeps trying it.
+ * A message that fails is deferred. The processor retries it with the same handler until `close` is called.
  */
 export class Processor<T = ClientBase> {
   readonly inbox: Inbox;
   private readonly runner: Runner<T>;
-  private readonly retries: Retries<T>;
   private readonly pool: Pool;
-  private readonly signal?: AbortSignal;
-  /** Whether `database` was made from a test's transaction, so that retries have no connection of their own. */
-  private readonly isNested: boolean;
+  private readonly closing = new AbortController();
+  private readonly signal: AbortSignal;
+  private readonly retrying?: Promise<void>;
   private lastCall: Promise<unknown> = Promise.resolve();
-  private retrying = false;
 
-  constructor(inbox: Inbox | string, options: ProcessorOptions | DatabaseOptions<T>);
-  constructor(inbox: Inbox | string, options: AnyOptions<T>) {
+  constructor(inbox: Inbox | string, handler: Handler<T>, options: ProcessorOptions | DatabaseOptions<T>);
+  constructor(
+    inbox: Inbox | string,
+    private readonly handler: Handler<T>,
+    options: AnyOptions<T>,
+  ) {
+    if (typeof handler !== 'function') throw unexpected('the handler as the second argument', handler);
     const [database, pool] = open(options);
-    [this.pool, this.signal] = [pool, options.signal];
-    this.isNested = options.database !== undefined && nestedAdapters.has(options.database);
-    this.inbox = asInbox(inbox);
-    this.runner = new Runner(this.inbox, database, options, { isAttended: options.retryForMs != null });
-    this.retries = new Retries(this.runner);
+    const signal = AbortSignal.any([this.closing.signal, ...(options.signal ? [options.signal] : [])]);
+    [this.inbox, this.pool, this.signal] = [asInbox(inbox), pool, signal];
+    this.runner = new Runner(this.inbox, database, { ...options, signal });
     for (const line of pool.warnings) this.runner.reporter.warn(line);
+    // Retries would share the connection of a test's transaction with the test itself.
+    if (!nestedAdapters.has(database)) this.retrying = new Retries(this.runner).run(handler, 1, signal);
   }
 
   /**
    * Resolves when the message may be acknowledged. Waits for as long as the database is unusable, or has no room
    * for a deferred message, because a requeue would use up a delivery.
    *
-   * @throws RejectedError if the message must be dead-lettered, which never happens once the processor defers.
+   * Rejects if `close` or the option `signal` stops the processor first. Leave the message unacknowledged in that case.
    */
-  process(message: Message & Properties, handler: Handler<T>): Promise<Outcome | 'deferred'> {
+  process(message: Message & Properties): Promise<Outcome | 'deferred'> {
     const [job, { signal }] = [new Job(message), this];
     return this.enqueue(async () => {
       const body: unknown = message.body;
       if (typeof body !== 'string' && !ArrayBuffer.isView(body)) throw unexpected('a Buffer as body', body);
+      signal.throwIfAborted();
       await this.runner.warnOfStranded();
       for (;;) {
-        await this.runner.advanceInTurn([job], handler);
+        await this.runner.advanceInTurn([job], this.handler);
         if (job.done) return job.verdict();
         try {
           await sleep(Math.max(0, job.due - performance.now()), undefined, { signal });
@@ -92,25 +96,6 @@ export class Processor<T = ClientBase> {
     });
   }
 
-  /**
-   * Runs the deferred messages that are due, one after another, and returns their number. Call it about once a
-   * second. It logs database errors instead of rejecting, and returns 0 while an earlier call is still running.
-   */
-  async runDue(handler: Handler<T>): Promise<number> {
-    this.runner.deferrals.isAttended = true;
-    if (this.retrying) return 0;
-    this.retrying = true;
-    const run = async () => {
-      await this.runner.warnOfStranded();
-      return this.retries.runDue(handler, this.signal);
-    };
-    try {
-      return await (this.isNested ? this.enqueue(run) : run());
-    } finally {
-      this.retrying = false;
-    }
-  }
-
   /** Rejects unless the database accepts a claim. The trial claim is rolled back. */
   check(): Promise<void> {
     return this.enqueue(async () => {
@@ -119,10 +104,11 @@ export class Processor<T = ClientBase> {
     });
   }
 
-  /** Closes the processor's own connections, which rolls back an open transaction. */
-  close(): Promise<void> {
-    this.runner.calls.watchdog.close();
-    return this.pool.close();
+  /** Stops the retries, waits for the handler's running calls, and closes the processor's own connections. */
+  async close(): Promise<void> {
+    this.closing.abort();
+    await Promise.allSettled([this.retrying, this.lastCall]);
+    await this.pool.close();
   }
 
   private enqueue<R>(call: () => Promise<R>): Promise<R> {

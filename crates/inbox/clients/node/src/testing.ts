@@ -9,8 +9,9 @@ import { type Database, fetch, nestedAdapters } from './database/sql';
 import type { Handler } from './handling/attempt';
 import { asInbox } from './handling/claims';
 import { Job } from './handling/job';
+import type { Result } from './handling/result';
 import { Runner } from './handling/runner';
-import { sqlstate, unexpected } from './model/errors';
+import { EarlyError, MismatchError, PoisonError, sqlstate, unexpected } from './model/errors';
 import type { Delivered, Inbox, Message, Outcome, Properties } from './model/message';
 import { describeNested } from './outbox/values';
 
@@ -60,6 +61,8 @@ const RESET = `do $$ begin
 end $$`;
 
 const BEHIND = 'earlier messages of this aggregate are deferred, or this one was handled from another queue';
+
+const REJECTIONS = { early: EarlyError, mismatch: MismatchError, invalid: PoisonError, poison: PoisonError };
 
 /** Concurrent deliveries on one connection take turns, because they would otherwise share a transaction. */
 const lastTurns = new WeakMap<object, Promise<void>>();
@@ -133,41 +136,38 @@ export async function deliver<T = ClientBase>(
   if ('message' in event) requireFlat(event.id, event.eventType, event.message.headers);
   const message = 'message' in event ? event.message : event;
   const job = new Job(message);
-  job.tried = true;
+  // A test counts no crashes, so a redelivered message needs no note.
+  [job.tried, job.noted] = [true, true];
   const transactions = typeof database === 'function' ? database : (onPg(database) as Database<T>);
   const runner = new Runner(asInbox(inbox), transactions, { logger: { warn() {} } });
   const thrown: unknown[] = [];
-  const recording: Handler<T> = async (delivered, transaction) => {
+  const recording: Handler<T> = async (...values) => {
     try {
-      return await handler(delivered, transaction);
+      return await handler(...values);
     } catch (error) {
       thrown.push(error);
       throw error;
     }
   };
   const advance = async () => {
-    for (const [, result] of await runner.attempt.run([job], recording)) {
-      // If the handler has cost the test its only connection, the error of the next step would hide this one.
-      if (result.kind === 'failed') thrown.push(result.error);
-      runner.decide(job, result);
-    }
-    if (job.step.action === 'store') await runner.advance([job], recording);
+    const [[, result]] = (await runner.attempt.run([job], recording)) as [[Job, Result]];
+    job.result = result;
+    // If the handler has cost the test its only connection, this error must not hide that of the handler.
+    if (result.kind === 'failed' || result.kind === 'poison')
+      await runner.deferrals.setBaseline(job).catch(() => {});
   };
   const isShared = typeof database === 'function' ? nestedAdapters.has(database) : !('idleCount' in database);
   const turn = lastTurns.get(database)?.then(advance, advance) ?? advance();
   if (isShared) lastTurns.set(database, turn);
   await turn;
-  const { kind, error } = job.result;
-  if (thrown.length > 0) throw thrown[0];
-  if (job.done) return job.verdict() as Outcome;
+  const { kind, text, error } = job.result;
+  if (kind === 'process' || kind === 'duplicate' || kind === 'stale') return kind;
+  if (thrown.length > 0 && kind !== 'timed_out') throw thrown[0];
   if (kind === 'outage' && isMissingInbox(error)) {
     throw new Error('this database has no inbox: call install() first', { cause: error });
   }
-  throw (
-    error ??
-    job.step.cause?.error ??
-    (kind === 'unattended' && !job.step.cause ? new Error(BEHIND) : job.rejection())
-  );
+  if (kind in REJECTIONS) throw new REJECTIONS[kind as keyof typeof REJECTIONS](text, { cause: error });
+  throw error ?? new Error(BEHIND);
 }
 
 function onPg(source: ClientBase | Pool): Database<ClientBase> {
@@ -176,7 +176,7 @@ function onPg(source: ClientBase | Pool): Database<ClientBase> {
   }
   let busy = false;
   return async (work) => {
-    // The heartbeat of a slow handler must not share the test's connection.
+    // The question about a late commit must not share the test's connection.
     if (busy) throw new Error('the connection is in use');
     busy = true;
     const pooled = 'idleCount' in source ? await source.connect() : undefined;

@@ -8,7 +8,7 @@ const { env } = process;
 const workers = Number(env.WORKERS);
 const connection = {
   connectionString: env.DATABASE_URL,
-  max: 2 * workers + 2,
+  max: 2 * workers + 1,
   connectionTimeoutMillis: 10_000,
 };
 
@@ -118,6 +118,7 @@ await consume({ consumer: 'report-worker', checkSequence: true }, handle, {
   prefetch: Number(env.PREFETCH) || undefined,
   retryForMs: Number(env.RETRY_FOR_MS) || undefined,
   partitions: Number(env.PARTITIONS) || undefined,
+  handlerTimeoutMs: Number(env.HANDLER_TIMEOUT_MS) || undefined,
   statementTimeoutMs: Number(env.STATEMENT_TIMEOUT_MS) || undefined,
   status,
   workers,

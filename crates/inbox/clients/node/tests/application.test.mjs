@@ -6,7 +6,8 @@ import { after, test } from 'node:test';
 import { inspect } from 'node:util';
 import { context, createContextKey, ROOT_CONTEXT } from '@opentelemetry/api';
 import pg from 'pg';
-import { emit, PoisonError, Processor } from 'postrider';
+import { emit, PoisonError } from 'postrider';
+import { SteppedProcessor } from './stepped.mjs';
 
 const databaseUrl = process.env.DATABASE_URL;
 const pool = new pg.Pool({ connectionString: databaseUrl, allowExitOnIdle: true });
@@ -21,11 +22,10 @@ const thrower = (/** @type {unknown} */ value) => () => {
   throw value;
 };
 
-/** @type {(t: import('node:test').TestContext, options?: object) => Processor} */
+/** @type {(t: import('node:test').TestContext, options?: object) => SteppedProcessor} */
 function open(t, options = {}) {
-  const processor = new Processor(t.name, {
+  const processor = new SteppedProcessor(t.name, {
     databaseUrl,
-    retryForMs: 60_000,
     attempts: 1,
     logger: { warn() {} },
     ...options,
@@ -60,10 +60,9 @@ function unusualValues() {
 }
 
 test('whatever a handler throws is a failure of its message', async (t) => {
-  const [deferring, rejecting, values] = [open(t), open(t, { retryForMs: undefined }), unusualValues()];
+  const [deferring, values] = [open(t), unusualValues()];
   for (const [index, value] of values.entries()) {
     assert.equal(await deferring.process(message(index), thrower(value)), 'deferred');
-    await assert.rejects(rejecting.process(message(`p${index}`), thrower(value)), { attempts: 1 });
   }
   await makeDue(t);
   assert.ok((await deferring.runDue(async ({ id }) => thrower(values[id])())) >= values.length);
@@ -122,7 +121,6 @@ test('stranded messages cause one warning', async (t) => {
   for (const [options, count] of [
     [{ queue: 'old' }, 0],
     [{ queue: 'new' }, 1],
-    [{ retryForMs: undefined }, 1],
   ]) {
     const lines = [];
     const processor = open(t, { ...options, logger: { warn: (line) => lines.push(line) } });

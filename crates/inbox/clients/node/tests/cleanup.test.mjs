@@ -5,9 +5,10 @@ import { readFileSync } from 'node:fs';
 import { after, test } from 'node:test';
 import { createNoopMeter, metrics, trace } from '@opentelemetry/api';
 import pg from 'pg';
-import { PoisonError, Processor } from 'postrider';
+import { PoisonError } from 'postrider';
 import { deliver } from 'postrider/testing';
 import { handwritten } from './handwritten.mjs';
+import { SteppedProcessor } from './stepped.mjs';
 
 const { cases } = JSON.parse(readFileSync(new URL('../../../tests/cleanup.json', import.meta.url)));
 const databaseUrl = process.env.DATABASE_URL;
@@ -61,9 +62,8 @@ for (const [source, options] of Object.entries(SOURCES)) {
       test(`${fault} throws ${thrown} after an error that is ${error} (${source})`, async (t) => {
         const pool = new pg.Pool({ connectionString: databaseUrl, max: 1 });
         const logger = { warn() {} };
-        const processor = new Processor(t.name, {
+        const processor = new SteppedProcessor(t.name, {
           ...options(pool),
-          retryForMs: 3_600_000,
           attempts: 1,
           logger,
         });

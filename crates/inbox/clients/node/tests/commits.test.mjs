@@ -3,10 +3,10 @@
 import assert from 'node:assert/strict';
 import { after, test } from 'node:test';
 import pg from 'pg';
-import { Processor } from 'postrider';
 import { deliver } from 'postrider/testing';
 import { handwritten } from './handwritten.mjs';
 import { spoil, table, testSpoiledCommits } from './spoilers.mjs';
+import { SteppedProcessor } from './stepped.mjs';
 
 const databaseUrl = process.env.DATABASE_URL;
 // The question must not need a second connection.
@@ -19,7 +19,12 @@ const succeed = async () => {};
 const fail = () => Promise.reject(new Error('down'));
 
 function open(t, database, options = {}) {
-  const processor = new Processor(t.name, { database, attempts: 1, logger: { warn() {} }, ...options });
+  const processor = new SteppedProcessor(t.name, {
+    database,
+    attempts: 1,
+    logger: { warn() {} },
+    ...options,
+  });
   t.after(() => processor.close());
   return processor;
 }
@@ -34,8 +39,8 @@ const refusing = (refusal) => (work) =>
     return work(client, { query });
   });
 
-testSpoiledCommits('own pool', { pg, Processor, pool }, { databaseUrl });
-testSpoiledCommits('handwritten', { pg, Processor, pool }, { database: adapter });
+testSpoiledCommits('own pool', { pg, SteppedProcessor, pool }, { databaseUrl });
+testSpoiledCommits('handwritten', { pg, SteppedProcessor, pool }, { database: adapter });
 
 for (const { name, statements } of table.spoilers) {
   test(`deliver reports ${name} before the commit`, async (t) => {
@@ -64,7 +69,7 @@ test('an adapter cannot hide the error of a handler or of the store', async (t) 
   const errors = [new Error('refused')];
   const failing = refusing((text) => text.includes('inbox_defer(') && errors.pop());
   const swallowing = (work) => failing(work).catch(() => {});
-  assert.equal(await open(t, swallowing, { retryForMs: 60_000 }).process(message, fail), 'deferred');
+  assert.equal(await open(t, swallowing).process(message, fail), 'deferred');
   assert.deepEqual(errors, []);
 });
 
@@ -101,7 +106,7 @@ test('a generator function is not taken for a finished handler', async (t) => {
     yield;
   }
   for (const [index, handler] of [blocking, asynchronous, async () => asynchronous()].entries()) {
-    const processed = open(t, adapter).process({ ...message, id: `${index}` }, handler);
+    const processed = open(t, adapter).processOrFail({ ...message, id: `${index}` }, handler);
     await assert.rejects(processed, /returned a generator/);
     await assert.rejects(
       deliver(pool, t.name, message, handler),

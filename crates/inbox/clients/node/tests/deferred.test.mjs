@@ -4,7 +4,8 @@ import assert from 'node:assert/strict';
 import { after, test } from 'node:test';
 import { setTimeout as sleep } from 'node:timers/promises';
 import pg from 'pg';
-import { PoisonError, Processor } from 'postrider';
+import { PoisonError } from 'postrider';
+import { SteppedProcessor } from './stepped.mjs';
 
 const databaseUrl = process.env.DATABASE_URL;
 const pool = new pg.Pool({ connectionString: databaseUrl, allowExitOnIdle: true });
@@ -23,11 +24,10 @@ const poison = () => Promise.reject(new PoisonError('unknown product'));
 /** A processor whose consumer is named after the test. */
 function open(t, options = {}, inbox = {}) {
   const [outcomes, lines] = [[], []];
-  const processor = new Processor(
+  const processor = new SteppedProcessor(
     { consumer: t.name, ...inbox },
     {
       databaseUrl,
-      retryForMs: 60_000,
       attempts: 1,
       logger: { warn: (line) => lines.push(line) },
       onOutcome: ({ id }, outcome) => outcomes.push(`${id} ${outcome}`),
@@ -149,7 +149,7 @@ test('what cannot be handled is stored as stopped, and stops again', async (t) =
   assert.deepEqual(await stored(), ['zero stopped poison', 'text stopped poison', 'stopped invalid']);
 });
 
-test('at the limit, process waits while runDue makes room', async (t) => {
+test('at the limit, process waits while retries make room', async (t) => {
   const { processor, lines, query, retry } = open(t);
   await query('insert into postrider.inbox_limit (consumer, messages) values ($1, 1)');
   await processor.process(of(1, 'first'), fail);
@@ -179,7 +179,6 @@ test('a delivery waits for a slow retry', async (t) => {
       steps.push('end');
     });
     await until(() => steps.length > 0);
-    assert.equal(await processor.runDue(assert.fail), 0);
     await processor.process(of(2, `live ${crashed}`), async () => steps.push('live'));
     assert.equal(await slow, 1);
     assert.equal(steps.join(' '), 'start end live');
@@ -195,25 +194,14 @@ test('a shutdown during a retry costs no attempt', async (t) => {
   assert.deepEqual(rows, [{ attempts: 0, running: null }]);
 });
 
-test('a rejected first number stays the next one', async (t) => {
-  const options = { retryForMs: undefined };
-  const { processor, lines } = open(t, options, { checkSequence: true });
-  await assert.rejects(processor.process(of(1, 'first', 5), poison), { reason: 'poison' });
-  await assert.rejects(processor.process(of(1, 'second', 6), assert.fail), { reason: 'early' });
-  assert.equal(await processor.process(of(1, 'first', 5), succeed), 'process');
+test('a first number that has stopped stays the next one', async (t) => {
+  const { processor, lines, retry, stored } = open(t, {}, { checkSequence: true });
+  await processor.process(of(1, 'first', 5), poison);
+  await processor.process(of(1, 'second', 6), assert.fail);
+  assert.deepEqual(await stored(), ['first stopped poison', 'second blocked']);
+  assert.equal(await retry(succeed), 2);
   assert.equal(await processor.process(of(1, 'old', 4), assert.fail), 'stale');
   assert.match(lines.at(-1), /^old: stale: .* number 4, .* not handled \(aggregate order\/1\)$/);
-});
-
-test('a processor keeps a failed message until runDue has been called', async (t) => {
-  const { processor, outcomes, lines, stored } = open(t, { retryForMs: undefined });
-  const processed = processor.process(of(1, 'placed'), fail);
-  await until(() => outcomes.length >= 2);
-  assert.match(lines[0], /runDue has not been called: RangeError: down/);
-  assert.deepEqual(await stored(), []);
-  await processor.runDue(assert.fail);
-  assert.equal(await processed, 'deferred');
-  assert.deepEqual(await stored(), ['placed retrying failed']);
 });
 
 test('a message without an aggregate is tried in place before it is deferred', async (t) => {
@@ -239,6 +227,6 @@ test('a malformed argument is refused instead of being taken for an outage', asy
   const { processor } = open(t);
   const headers = { aggregate_type: 'order', aggregate_id: Object.create(null) };
   for (const malformed of [{ id: 'a' }, { body: {} }, { id: 'a', body: Buffer.alloc(0), headers }]) {
-    await assert.rejects(processor.process(malformed, assert.fail), TypeError);
+    await assert.rejects(processor.processOrFail(malformed, assert.fail), TypeError);
   }
 });

@@ -75,6 +75,7 @@ await consume({ consumer: 'report-worker', checkSequence: true }, handle, {
   prefetch: Number(env.PREFETCH) || undefined,
   retryForMs: Number(env.RETRY_FOR_MS) || undefined,
   partitions: Number(env.PARTITIONS) || undefined,
+  handlerTimeoutMs: Number(env.HANDLER_TIMEOUT_MS) || undefined,
   statementTimeoutMs: Number(env.STATEMENT_TIMEOUT_MS) || undefined,
   status,
   workers: Number(env.WORKERS),

@@ -16,10 +16,10 @@ import {
   EarlyError,
   emit,
   MismatchError,
-  Processor,
   Status,
   schedule,
 } from 'postrider';
+import { SteppedProcessor } from './stepped.mjs';
 
 const databaseUrl = process.env.DATABASE_URL;
 const message = { id: 'E-1', body: Buffer.from('one') };
@@ -92,7 +92,7 @@ test('the trace goes from emit to the handler', async (t) => {
   const event = { aggregateType: 'o', aggregateId: 1, eventType: 'traced', payload: {} };
   const id = await context.with(trace.setSpanContext(ROOT_CONTEXT, span), () => emit(db, event));
   const { rows } = await db.query('select traceparent from postrider.outbox where id = $1', [id]);
-  const processor = new Processor('traced', { databaseUrl });
+  const processor = new SteppedProcessor('traced', { databaseUrl });
   t.after(() => processor.close());
   let seen;
   await processor.process({ ...message, headers: rows[0] }, async () => {
@@ -116,7 +116,7 @@ test('a failure is logged and traced with its type, stack and cause', async (t) 
   class CardError extends Error {}
   const lines = [];
   const logger = { warn: (line) => lines.push(line) };
-  const processor = new Processor('spans', { databaseUrl, queue: 'payments', retryForMs: 60_000, logger });
+  const processor = new SteppedProcessor('spans', { databaseUrl, queue: 'payments', logger });
   t.after(() => processor.close());
   const headers = { aggregate_type: 'order', aggregate_id: '42' };
   const sent = { ...message, headers, correlationId: 'C-1', routingKey: 'order.placed' };
@@ -158,7 +158,7 @@ test('events inherit the ids of their own handler only', async (t) => {
     late.push(once(done, 'done').then(() => emit(db, event(`${id} late`))));
   };
   const process = async (fields) => {
-    const processor = new Processor('causes', { databaseUrl });
+    const processor = new SteppedProcessor('causes', { databaseUrl });
     await processor.process({ ...message, ...fields }, handler).finally(() => processor.close());
   };
   await Promise.all([process({ id: 'a', correlationId: 'A' }), process({ id: 'b' })]);
@@ -251,7 +251,7 @@ test('every helper that writes is refused outside a transaction', async (t) => {
 });
 
 test("a handler's transaction is refused after its end", async (t) => {
-  const processor = new Processor('ended', { databaseUrl });
+  const processor = new SteppedProcessor('ended', { databaseUrl });
   t.after(() => processor.close());
   const expectRefusals = async (client) => {
     for (const call of [
@@ -270,7 +270,10 @@ test("a handler's transaction is refused after its end", async (t) => {
   });
   await expectRefusals(kept);
   const rollBack = (_, client) => client.query('rollback').then(() => emit(client, placed));
-  await assert.rejects(processor.process({ ...message, id: 'E-2' }, rollBack), /the transaction has ended/);
+  await assert.rejects(
+    processor.processOrFail({ ...message, id: 'E-2' }, rollBack),
+    /the transaction has ended/,
+  );
 });
 
 test('the status names the problem', async () => {
@@ -329,6 +332,8 @@ test('bad settings fail at once', async () => {
     { amqpUrl: undefined },
     { prefetch: 0 },
     { attempts: Number.NaN },
+    { handlerTimeoutMs: 0 },
+    { handlerTimeoutMs: Infinity },
     { retryForMs: 0 },
     { retryForMs: '1' },
     { status: {} },

@@ -3,23 +3,32 @@
 import assert from 'node:assert/strict';
 import { readFileSync } from 'node:fs';
 import { test } from 'node:test';
-import { OBSERVE, TERMINATE } from '../dist/watchdog/heartbeats.js';
-import { judge, mustResign } from '../dist/watchdog/judge.js';
+import { judge, mustResign } from '../dist/deadlines/judge.js';
+import { callSetup, guardCall, handlerSetup, limitsOf } from '../dist/deadlines/setup.js';
 
-const table = JSON.parse(readFileSync(new URL('../../../tests/watchdog.json', import.meta.url)));
+const table = JSON.parse(readFileSync(new URL('../../../tests/deadlines.json', import.meta.url)));
 const DEADLINE_MS = 35_000;
 
 for (const row of table.judge) {
   for (const phase of row.phases) {
-    const situation = { waiting: 'yes', traffic: true, answered: false, stopping: false, ...row, phase };
+    const situation = { answered: false, ended: false, stopping: false, ...row, phase };
     test(`${row.name} (${phase})`, () => assert.equal(judge(situation), row.expect));
   }
 }
 
-for (const { name, unable_s: seconds, holds, partitions = false, expect, ...row } of table.resign) {
+for (const {
+  name,
+  unable_s: seconds,
+  holds,
+  partitions = false,
+  alone = false,
+  expect,
+  ...row
+} of table.resign) {
   const { joined_ago_s: joined = Infinity, redelivered_ago_s: redelivered = Infinity } = row;
   const peers = {
     partitions,
+    alone,
     joinedAgoMs: joined * 1000,
     redeliveredAgoMs: redelivered * 1000,
   };
@@ -27,5 +36,15 @@ for (const { name, unable_s: seconds, holds, partitions = false, expect, ...row 
 }
 
 test('the statements are those of all libraries', () => {
-  assert.deepEqual([OBSERVE, TERMINATE], [table.observe.join('\n'), table.terminate.join('\n')]);
+  const limits = limitsOf({});
+  const fill = (text) => text.replaceAll('{S}', '30000').replaceAll('{I}', '62000').replace('{LOCK}', '3000');
+  assert.equal(handlerSetup(limits)[1], fill(table.handler_setup));
+  assert.equal(guardCall(limits), fill(table.guard_call));
+  assert.equal(callSetup(limits, 3000, true)[1], fill(table.call_setup));
+  assert.equal(callSetup(limits, 3000, false)[1], fill(table.call_setup + table.call_without_proof));
+});
+
+test("a statement timeout of 0 means the handler's limit", () => {
+  const expected = { handlerMs: 90_000, statementMs: 90_000, deadlineMs: 95_000 };
+  assert.deepEqual(limitsOf({ statementTimeoutMs: 0, handlerTimeoutMs: 90_000 }), expected);
 });

@@ -7,9 +7,9 @@ import pg from 'pg';
 import copy from 'pg-copy-streams';
 import Cursor from 'pg-cursor';
 import QueryStream from 'pg-query-stream';
-import { Processor } from 'postrider';
 import { deliver } from 'postrider/testing';
 import { handwritten } from './handwritten.mjs';
+import { SteppedProcessor } from './stepped.mjs';
 
 const databaseUrl = process.env.DATABASE_URL;
 const message = (/** @type {string} */ id) => ({ id, body: Buffer.alloc(0) });
@@ -58,7 +58,7 @@ const LEFTOVERS = {
 function open(t, source) {
   const pool = new pg.Pool({ connectionString: databaseUrl, max: 1 });
   const options = { attempts: 1, statementTimeoutMs: 3_600_000, logger: { warn() {} } };
-  const processor = new Processor(t.name, { ...SOURCES[source](pool), ...options });
+  const processor = new SteppedProcessor(t.name, { ...SOURCES[source](pool), ...options });
   t.after(() => Promise.all([processor.close(), pool.end()]));
   return processor;
 }
@@ -70,8 +70,13 @@ describe('open results', { concurrency: 4, timeout: 300_000 }, () => {
         const [processor, leftovers] = [open(t, source), []];
         const leave = async (_, client) => leftovers.push(await start(client));
         const fail = (_, client) => leave(_, client).then(() => Promise.reject(new Error('a bad row')));
-        await assert.rejects(processor.process(message('fails'), fail), { message: 'Error: a bad row' });
-        await assert.rejects(processor.process(message('returns'), leave), /left a result or a COPY open/);
+        await assert.rejects(processor.processOrFail(message('fails'), fail), {
+          message: 'Error: a bad row',
+        });
+        await assert.rejects(
+          processor.processOrFail(message('returns'), leave),
+          /left a result or a COPY open/,
+        );
         assert.equal(leftovers.length, 2);
 
         const cleanUp = async (_, client) => {

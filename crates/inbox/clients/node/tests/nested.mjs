@@ -1,16 +1,19 @@
 // Tests Drizzle's nested transactions on each driver, in the project of its example. Needs the package postgres, and
-// DATABASE_URL with the inbox.
+// DATABASE_URL with the inbox and `report`.
 
 import assert from 'node:assert/strict';
 import { randomUUID } from 'node:crypto';
-import { describe, it } from 'node:test';
+import { after, describe, it } from 'node:test';
 import { setImmediate, setTimeout } from 'node:timers/promises';
 import { sql } from 'drizzle-orm';
 import { drizzle as onPg } from 'drizzle-orm/node-postgres';
 import { pgTable, text as textColumn } from 'drizzle-orm/pg-core';
 import { drizzle as onPostgresJs } from 'drizzle-orm/postgres-js';
-import { emit, PoisonError, Processor, withDrizzle } from 'postrider';
+import pg from 'pg';
+import { emit, PoisonError, withDrizzle } from 'postrider';
 import { deliver } from 'postrider/testing';
+import { SteppedProcessor } from './stepped.mjs';
+import { testTimeLimit } from './time-limit.mjs';
 
 const url = process.env.DATABASE_URL;
 /** Each pool has one connection, so that a late statement would reach the next message. */
@@ -44,10 +47,14 @@ async function open(t, driver, attempts = 1, logger = false) {
   const db = DRIVERS[driver](logger);
   t.after(() => db.$client.end());
   await db.execute('create temporary table written (id text)');
-  const processor = new Processor('nested', { database: withDrizzle(db), attempts, logger: { warn() {} } });
+  const processor = new SteppedProcessor('nested', {
+    database: withDrizzle(db),
+    attempts,
+    logger: { warn() {} },
+  });
   return {
     db,
-    handle: (handler) => processor.process(message(), (_, tx) => handler(tx)),
+    handle: (handler) => processor.processOrFail(message(), (_, tx) => handler(tx)),
     async written() {
       const result = await db.execute('select id from written order by id');
       return (result.rows ?? result).map(({ id }) => id);
@@ -320,11 +327,13 @@ for (const driver of Object.keys(DRIVERS)) {
 
     it('a message with a late step is deferred until an attempt awaits the step', async (t) => {
       const { db, written } = await open(t, driver);
-      const options = { database: withDrizzle(db), retryForMs: 60_000, attempts: 1, logger: { warn() {} } };
-      const processor = new Processor(randomUUID(), options);
+      const options = { database: withDrizzle(db), attempts: 1, logger: { warn() {} } };
+      const processor = new SteppedProcessor(randomUUID(), options);
       const handler = (_, tx) => givingUp(1, LATE_STEPS.fails)(tx);
       assert.equal(await processor.process(message(), handler), 'deferred');
-      await db.execute('select postrider.inbox_retry(number) from postrider.inbox_deferred');
+      await db.execute(
+        sql`select postrider.inbox_retry(number) from postrider.inbox_deferred where consumer = ${processor.inbox.consumer}`,
+      );
       assert.equal(await processor.runDue((_, tx) => tx.transaction((inner) => insert(inner, 'kept'))), 1);
       assert.deepEqual(await written(), ['kept']);
     });
@@ -498,7 +507,7 @@ it("the handler's error stands, and its connection is freed, if Drizzle cannot r
     tx.session.client.release = release;
     throw new PoisonError('a bad row');
   };
-  await assert.rejects(handle(handler), { reason: 'poison', message: 'a bad row', attempts: 1 });
+  await assert.rejects(handle(handler), { reason: 'poison', message: 'a bad row' });
   assert.equal(release.mock.callCount(), 1);
   assert.equal(await handle(ignore), 'process');
 });
@@ -582,4 +591,17 @@ it('pg retries a handler whose failing step has abandoned a step inside it', asy
   const outer = (tx) => Promise.all([tx.transaction(LATE_STEPS.writes), call()]);
   assert.equal(await handle((tx) => tx.transaction(outer).catch(() => setTimeout(50))), 'process');
   assert.deepEqual([call.mock.callCount(), await written()], [2, ['late']]);
+});
+
+// orms.mjs does the same with pg.
+const pool = new pg.Pool({ connectionString: url });
+after(() => pool.end());
+testTimeLimit('Postgres.js', {
+  pool,
+  query: async (tx, text) => tx.execute(text),
+  connect(t) {
+    const db = DRIVERS['Postgres.js']();
+    t.after(() => db.$client.end());
+    return { database: withDrizzle(db) };
+  },
 });

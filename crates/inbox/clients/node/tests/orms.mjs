@@ -8,6 +8,8 @@ import { setTimeout as sleep } from 'node:timers/promises';
 import { inspect } from 'node:util';
 import pg from 'pg';
 import { cancel, claim, consume, emit, Processor, withDrizzle, withPrisma } from 'postrider';
+import { SteppedProcessor } from './stepped.mjs';
+import { testTimeLimit } from './time-limit.mjs';
 
 const connectionString = process.env.DATABASE_URL;
 const pool = new pg.Pool({ connectionString });
@@ -84,7 +86,17 @@ const message = (/** @type {string} */ id) => ({ id, body: Buffer.alloc(0) });
 const counter = async () => Number((await pool.query('select counter from report')).rows[0].counter);
 
 const { testSpoiledCommits } = await import(`${process.env.CLIENTS}/node/tests/spoilers.mjs`);
-testSpoiledCommits(process.env.ORM, { pg, Processor, pool }, { database });
+testSpoiledCommits(process.env.ORM, { pg, SteppedProcessor, pool }, { database });
+
+testTimeLimit(process.env.ORM, {
+  pool,
+  query,
+  connect(t) {
+    const small = new pg.Pool({ connectionString, max: 1 });
+    t.after(() => small.end());
+    return { database: onPool(small) };
+  },
+});
 
 test('the proof takes one request, and a transaction if that has reached a standby', async (t) => {
   const small = new pg.Pool({ connectionString, max: 1 });
@@ -100,7 +112,7 @@ test('the proof takes one request, and a transaction if that has reached a stand
       return isStandby && isPlain ? send("select 'unknown'") : send(statement, ...rest);
     };
   });
-  const processor = new Processor('c', { ...options, database: onPool(small) });
+  const processor = new SteppedProcessor('c', { ...options, database: onPool(small) });
   assert.equal(await processor.process(message('primary'), async () => {}), 'process');
   assert.deepEqual(questions.splice(0), ['plain']);
   isStandby = true;
@@ -122,8 +134,8 @@ test('a handler that fails with an open cursor is counted, and the pool recovers
     await client.query(new Cursor('select generate_series(1, 1000)')).read(1);
     throw new Error('a bad row');
   });
-  const processor = new Processor('c', { ...options, attempts: 1, database: onPool(small) });
-  await assert.rejects(processor.process(message('cursor'), fail), /a bad row/);
+  const processor = new SteppedProcessor('c', { ...options, attempts: 1, database: onPool(small) });
+  await assert.rejects(processor.processOrFail(message('cursor'), fail), /a bad row/);
   assert.equal(fail.mock.callCount(), 1);
   assert.equal(await processor.process(message('after the cursor'), async () => {}), 'process');
 });
@@ -134,7 +146,10 @@ test('a promise that outlives a failed handler cannot write', async () => {
     late.push(sleep(50).then(() => query(tx, 'update report set counter = counter + 1 returning id')));
     await Promise.all([late.at(-1), Promise.reject(new Error('one step failed'))]);
   };
-  await assert.rejects(new Processor('c', options).process(message('late'), handler), /one step failed/);
+  await assert.rejects(
+    new SteppedProcessor('c', options).processOrFail(message('late'), handler),
+    /one step failed/,
+  );
   const results = (await Promise.allSettled(late)).map(({ status }) => status);
   assert.deepEqual([results, await counter()], [['rejected', 'rejected'], before]);
 });
@@ -145,7 +160,7 @@ test('the isolation level is kept, and conflicts cost no attempt', async () => {
     const [{ seen }] = await query(tx, 'select counter::int as seen from report');
     await query(tx, `update report set counter = ${seen + 1} returning id`);
   };
-  const processor = () => new Processor('c', { ...options, attempts: 1 });
+  const processor = () => new SteppedProcessor('c', { ...options, attempts: 1 });
   await Promise.all([...'abcdefgh'].map((id) => processor().process(message(id), increment)));
   assert.equal(await counter(), before + 8);
 });
@@ -153,8 +168,8 @@ test('the isolation level is kept, and conflicts cost no attempt', async () => {
 test('a handler that ends the transaction is rejected at once', async () => {
   for (const statement of ['commit', 'rollback']) {
     const handler = (_, tx) => query(tx, statement);
-    const processed = new Processor('c', options).process(message(statement), handler);
-    await assert.rejects(processed, { reason: 'poison', attempts: 1 });
+    const processed = new SteppedProcessor('c', options).processOrFail(message(statement), handler);
+    await assert.rejects(processed, { reason: 'poison' });
   }
 });
 
@@ -176,7 +191,7 @@ test('a transaction that has ended is refused', async () => {
 
 test('a failed message is deferred and retried', async () => {
   const before = await counter();
-  const processor = new Processor('deferring', { ...options, retryForMs: 60_000, attempts: 1 });
+  const processor = new SteppedProcessor('deferring', { ...options, attempts: 1 });
   const increment = (_, tx) => query(tx, 'update report set counter = counter + 1 returning id');
   const fail = (_, tx) => increment(_, tx).then(() => query(tx, 'select 1 / 0'));
   assert.equal(await processor.process({ id: 'large', body: Buffer.alloc(10_000) }, fail), 'deferred');
@@ -188,7 +203,7 @@ test('a connection that is lost at BEGIN goes back', { skip: isPrisma }, async (
   const small = new pg.Pool({ connectionString, max: 1 });
   small.once('acquire', (client) => client.connection.stream.destroy());
   const db = (await import('drizzle-orm/node-postgres')).drizzle(small);
-  const processor = new Processor('c', { ...options, database: withDrizzle(db) });
+  const processor = new SteppedProcessor('c', { ...options, database: withDrizzle(db) });
   await assert.rejects(processor.check(), /begin/);
   assert.equal(small.totalCount, 0);
   assert.equal(await processor.process(message('begin'), async () => {}), 'process');
@@ -218,7 +233,7 @@ test('a wrong argument is named', async () => {
   for (const other of [{ query: async () => [] }, { execute: async (text) => text.trim() }]) {
     await assert.rejects(emit(other, event), /^TypeError: expected a pg client/);
   }
-  assert.throws(() => new Processor('c', { database: pool }), /expected withPrisma/);
+  assert.throws(() => new SteppedProcessor('c', { database: pool }), /expected withPrisma/);
 });
 
 test('a processor works in the transaction of a test, and a loop refuses it', async () => {
@@ -228,7 +243,6 @@ test('a processor works in the transaction of a test, and a loop refuses it', as
     const nested = {
       ...options,
       database: isPrisma ? withPrisma(tx) : withDrizzle(tx),
-      retryForMs: 60_000,
       attempts: 1,
     };
     const loop = consume('c', assert.fail, {
@@ -239,21 +253,16 @@ test('a processor works in the transaction of a test, and a loop refuses it', as
     });
     await assert.rejects(loop, /not a transaction.*deliver\(\)/);
 
-    const processor = new Processor('nested', nested);
-    const increment = (_, inner) => query(inner, 'update report set counter = counter + 1 returning id');
-    // A handler as slow as this one would otherwise get heartbeats.
-    const fail = (_, inner) =>
-      increment(_, inner)
-        .then(() => sleep(1600))
-        .then(() => Promise.reject(new Error('down')));
-    assert.equal(await processor.process(message('failing'), fail), 'deferred');
-    await query(
-      tx,
-      "select postrider.inbox_retry(number)::text as id from postrider.inbox_deferred where consumer = 'nested'",
-    );
-    const both = [processor.runDue(increment), processor.process(message('sound'), increment)];
-    assert.deepEqual(await Promise.all(both), [1, 'process']);
-    assert.deepEqual(await query(tx, 'select counter::int as seen from report'), [{ seen: before + 2 }]);
+    const handler = async ({ id }, inner) => {
+      await query(inner, 'update report set counter = counter + 1 returning id');
+      if (id === 'failing') throw new Error('down');
+    };
+    const processor = new Processor('nested', handler, nested);
+    const both = ['failing', 'sound'].map((id) => processor.process(message(id)));
+    assert.deepEqual(await Promise.all(both), ['deferred', 'process']);
+    assert.deepEqual(await query(tx, "select counter::int as seen from report where id = 'daily'"), [
+      { seen: before + 1 },
+    ]);
     throw rollback;
   });
   await assert.rejects(run, rollback);
@@ -288,7 +297,7 @@ test('the error of a failed emit has no payload', async () => {
 test('the values of a rejected row are neither logged nor stored', async (t) => {
   const lines = [];
   const logger = { warn: (line) => lines.push(line) };
-  const processor = new Processor(t.name, { ...options, attempts: 1, retryForMs: 60_000, logger });
+  const processor = new SteppedProcessor(t.name, { ...options, attempts: 1, logger });
   const quote = (error) => Promise.reject(new Error(`cannot save the report: ${error}`));
   // Drizzle leaves the check of a type to PostgreSQL, whose primary message quotes the value.
   const mistyped = { id: 'a\n\ns3cret', counter: isPrisma ? 's3cret' : 'many' };
@@ -308,7 +317,11 @@ test('a connection that does not answer BEGIN leaves the pool', async (t) => {
   // Prisma's maxWait passes before the library's deadline, as it does with the defaults.
   const small = new pg.Pool({ connectionString, max: 1 });
   t.after(() => small.end());
-  const processor = new Processor('c', { ...options, statementTimeoutMs: 1000, database: onPool(small) });
+  const processor = new SteppedProcessor('c', {
+    ...options,
+    statementTimeoutMs: 1000,
+    database: onPool(small),
+  });
   small.once('acquire', (client) => client.connection.stream.pause());
   assert.equal(await processor.process(message('silent'), async () => {}), 'process');
 });

@@ -6,6 +6,7 @@ import pg from 'pg';
 import { begin, PoisonError } from 'postrider';
 import { meaningOf, QUESTION, withTicket } from '../dist/database/proof.js';
 import { onPrimary } from '../dist/database/routing.js';
+import { LimitError } from '../dist/deadlines/watch.js';
 import { Job } from '../dist/handling/job.js';
 import { Runner } from '../dist/handling/runner.js';
 import { TransactionRecord } from '../dist/handling/transaction.js';
@@ -18,6 +19,7 @@ after(() => pool.end());
 const ERRORS = {
   ordinary: new Error('down'),
   poison: new PoisonError('no such order'),
+  timeout: new LimitError({ handlerMs: 60_000 }),
   conflict: Object.assign(new Error('deadlock'), { code: '40P01', severity: 'ERROR' }),
 };
 const job = (id) => new Job({ id, body: Buffer.alloc(0) });

@@ -7,7 +7,8 @@ import { describe, it } from 'node:test';
 import { setImmediate, setTimeout as sleep } from 'node:timers/promises';
 import { drizzle as onPg } from 'drizzle-orm/node-postgres';
 import { drizzle as onPostgresJs } from 'drizzle-orm/postgres-js';
-import { Processor, withDrizzle } from 'postrider';
+import { withDrizzle } from 'postrider';
+import { SteppedProcessor } from './stepped.mjs';
 
 const url = process.env.DATABASE_URL;
 const SEEDS = Number(process.env.SEEDS ?? 200);
@@ -102,7 +103,7 @@ async function check(db, processor, actions) {
   const handler = new Scope();
   let [late, failedEarly] = [[], false];
   const error = await processor
-    .process({ id: randomUUID(), body: Buffer.alloc(0) }, async (_, tx) => {
+    .processOrFail({ id: randomUUID(), body: Buffer.alloc(0) }, async (_, tx) => {
       await handler.run(tx, actions);
       await setImmediate(); // No step is then about to settle, so the library sees the same steps as late.
       late = handler.nested.filter((step) => step.state !== 'returned' && !step.isRejected);
@@ -143,7 +144,7 @@ describe('random handlers', { concurrency: true, timeout: 600_000 }, () => {
         t.after(() => db.$client.end());
         await db.execute('create temporary table written (id text)');
         const options = { database: withDrizzle(db), attempts: 1, logger: { warn() {} } };
-        const processor = new Processor('random', options);
+        const processor = new SteppedProcessor('random', options);
         for (let seed = lane; seed < SEEDS; seed += LANES) {
           const actions = plan(picker(seed));
           const name = await check(db, processor, actions).catch((cause) => {

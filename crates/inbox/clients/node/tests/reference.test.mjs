@@ -15,7 +15,7 @@ function declarations(code) {
   const found = new Map();
   const bare = code.replace(/\/\*[\s\S]*?\*\/|\/\/.*|^ +private .*/gm, '');
   for (const statement of bare.split(/\n(?=[a-z])/)) {
-    const text = statement.trim().replace(/^(export )?(declare )?/, '');
+    const text = statement.trim().replace(/^(export )?(declare )?(abstract )?/, '');
     const name = /^(?:function|class|interface|type) (\w+)/.exec(text)?.[1];
     if (name) found.set(name, [...(found.get(name) ?? []), ...text.match(/\w+|[^\s;,]/g)]);
   }

@@ -12,19 +12,12 @@ const receive = (headers, exchange, routingKey) =>
 
 for (const { name, delivered, headers, expect } of cases) {
   test(name, () => {
-    let message = receive(headers, ...delivered);
-    const seen = [message, receive(headers, message.exchange, message.routingKey)];
-    for (const queue of ['reports', 'elsewhere']) {
-      const parked = {
-        inbox_parked_queue: 'reports',
-        inbox_parked_message_id: message.id,
-        inbox_parked_exchange: message.exchange,
-        inbox_parked_routing_key: message.routingKey,
-      };
-      message = receive({ ...message.headers, ...parked }, '', queue);
-      seen.push(message);
+    const message = receive(headers, ...delivered);
+    for (const { exchange, routingKey } of [
+      message,
+      receive(headers, message.exchange, message.routingKey),
+    ]) {
+      assert.deepEqual([exchange, routingKey], expect);
     }
-    const routes = seen.map(({ exchange, routingKey }) => [exchange, routingKey]);
-    assert.deepEqual(routes, Array(4).fill(expect));
   });
 }

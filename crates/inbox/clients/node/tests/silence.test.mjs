@@ -4,12 +4,10 @@ import assert from 'node:assert/strict';
 import { describe, it } from 'node:test';
 import { setTimeout as sleep } from 'node:timers/promises';
 import pg from 'pg';
-import { Processor } from 'postrider';
+import { SteppedProcessor } from './stepped.mjs';
 
 const databaseUrl = process.env.DATABASE_URL;
 const message = { id: 'E-1', body: Buffer.alloc(0) };
-/** Longer than the deadline and two heartbeats. */
-const SLOW_SECONDS = 15;
 
 /** Keeps answers from reaching the client. */
 const silence = (/** @type {pg.Client} */ client) =>
@@ -34,13 +32,6 @@ const transactions = (connect) => async (work) => {
 const SOURCES = {
   'own pool': () => ({ databaseUrl }),
   'pg pool': (pool) => ({ database: transactions(() => pool.connect()) }),
-  'pg pool with SET ROLE': (pool) => ({
-    database: transactions(async () => {
-      const client = await pool.connect();
-      await client.query('set role postrider_consumer');
-      return client;
-    }),
-  }),
   'pg pool that repeats': (pool) => {
     const once = transactions(() => pool.connect());
     return { database: (work) => once(work).catch(() => once(work)) };
@@ -52,6 +43,12 @@ const SOURCES = {
     const hangOnce = (error) => (failures++ === 0 ? new Promise(() => {}) : Promise.reject(error));
     return { database: (work) => run((client) => work(client, client).catch(hangOnce)) };
   },
+  'pg pool with a slow hook': (pool) => {
+    const run = transactions(() => pool.connect());
+    let commits = 0;
+    // The first transaction looks for stranded messages.
+    return { database: (work) => run(work).then(() => ++commits === 2 && sleep(13_000)) };
+  },
   // The library does not see a connection that is passed to a callback.
   'other driver': (pool) => ({
     database: transactions(() => new Promise((resolve) => pool.connect((_, client) => resolve(client)))),
@@ -60,7 +57,7 @@ const SOURCES = {
 
 /**
  * Adds a test whose processor allows a single attempt, so that it fails if an outage is counted.
- * @type {(name: string, source: string, max: number, run: (processor: Processor, pool: pg.Pool) => Promise<void>) => void}
+ * @type {(name: string, source: string, max: number, run: (processor: SteppedProcessor, pool: pg.Pool) => Promise<void>) => void}
  */
 function scenario(name, source, max, run) {
   it(`${name} (${source} of ${max})`, async () => {
@@ -71,9 +68,10 @@ function scenario(name, source, max, run) {
       ...SOURCES[source](pool),
       attempts: 1,
       statementTimeoutMs: 2000,
+      handlerTimeoutMs: 12_000,
       logger: { warn() {} },
     };
-    const processor = new Processor(`${name} ${source} ${max}`, options);
+    const processor = new SteppedProcessor(`${name} ${source} ${max}`, options);
     // A paused socket does not keep the process alive.
     const timer = setTimeout(() => assert.fail(`${name} (${source}) hangs`), 120_000);
     try {
@@ -81,7 +79,7 @@ function scenario(name, source, max, run) {
     } finally {
       clearTimeout(timer);
       await processor.close();
-      // A heartbeat may still be waiting for the pool. A silenced connection never returns, so this is not awaited.
+      // A silenced connection never returns, so this is not awaited.
       pool.end();
       for (const client of clients) client.connection.stream.destroy();
     }
@@ -91,20 +89,30 @@ function scenario(name, source, max, run) {
 describe('deadlines', { concurrency: true }, () => {
   for (const [source, max] of [
     ['own pool', 3],
-    ['pg pool', 1],
-    ['pg pool with SET ROLE', 3],
+    ['pg pool', 2],
     ['other driver', 3],
   ]) {
-    for (const place of ['a statement of the handler', 'the commit']) {
-      scenario(`silence during ${place} costs no attempt`, source, max, async (processor) => {
-        let calls = 0;
-        const outcome = await processor.process(message, async (_, client) => {
-          if (calls++ === 0) silence(client);
-          if (place !== 'the commit') await client.query('select 1');
-        });
-        assert.equal(calls, outcome === 'duplicate' ? 1 : 2);
+    scenario('silence during the commit costs no attempt', source, max, async (processor) => {
+      let calls = 0;
+      const outcome = await processor.process(message, async (_, client) => {
+        if (calls++ === 0) silence(client);
       });
-    }
+      assert.equal(calls, outcome === 'duplicate' ? 1 : 2);
+      assert.notEqual(outcome, 'deferred');
+    });
+
+    scenario(
+      'the time limit ends silence during a statement of the handler',
+      source,
+      max,
+      async (processor) => {
+        const handler = async (_, client) => {
+          silence(client);
+          await client.query('select 1');
+        };
+        await assert.rejects(processor.processOrFail(message, handler), /has not returned within 12 s/);
+      },
+    );
 
     // Only the other driver itself could free the connections that these attempts lose.
     const room = source === 'other driver' ? 8 : max;
@@ -113,36 +121,27 @@ describe('deadlines', { concurrency: true }, () => {
         silence(client);
         throw new Error('a bad row');
       };
-      await assert.rejects(processor.process(message, handler), /a bad row/);
+      await assert.rejects(processor.processOrFail(message, handler), /a bad row/);
     });
 
     scenario('a handler may raise its statement timeout', source, max, async (processor) => {
       let calls = 0;
-      await processor.process(message, async (_, client) => {
+      await processor.processOrFail(message, async (_, client) => {
         assert.equal(++calls, 1);
         await client.query('set local statement_timeout = 0');
-        await client.query('select pg_sleep($1)', [SLOW_SECONDS]);
+        await client.query('select pg_sleep(7.5)'); // This exceeds the deadline.
       });
-    });
-
-    scenario('a slow handler whose transaction is aborted has failed', source, max, async (processor) => {
-      let calls = 0;
-      const handler = async (_, client) => {
-        assert.equal(++calls, 1);
-        await client.query('select 1 / 0').finally(() => sleep(SLOW_SECONDS * 1000));
-      };
-      await assert.rejects(processor.process(message, handler), /division by zero/);
     });
   }
 
-  scenario('a handler that nobody can observe is not ended', 'other driver', 1, async (processor) => {
-    let calls = 0;
-    await processor.process(message, async (_, client) => {
-      assert.equal(++calls, 1);
-      await client.query('set local statement_timeout = 0');
-      await client.query('select pg_sleep($1)', [SLOW_SECONDS]);
-    });
-  });
+  scenario(
+    "the adapter's code after a commit is not interrupted",
+    'pg pool with a slow hook',
+    2,
+    async (processor) => {
+      assert.equal(await processor.process(message, async () => {}), 'process');
+    },
+  );
 
   scenario('a repeated transaction is watched too', 'pg pool that repeats', 3, async (processor) => {
     let calls = 0;
@@ -159,7 +158,7 @@ describe('deadlines', { concurrency: true }, () => {
     1,
     async (processor) => {
       const handler = () => Promise.reject(new Error('a bad row'));
-      await assert.rejects(processor.process(message, handler), /a bad row/);
+      await assert.rejects(processor.processOrFail(message, handler), /a bad row/);
     },
   );
 

@@ -35,11 +35,10 @@ export function spoil(t, pg, name, statements) {
 }
 
 /** `source` has the option `database` or `databaseUrl`. */
-export function testSpoiledCommits(adapter, { pg, Processor, pool }, source) {
+export function testSpoiledCommits(adapter, { pg, SteppedProcessor, pool }, source) {
   function open(t) {
-    const processor = new Processor(t.name, {
+    const processor = new SteppedProcessor(t.name, {
       ...source,
-      retryForMs: 60_000,
       attempts: 1,
       logger: { warn() {} },
     });

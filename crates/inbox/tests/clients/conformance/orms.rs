@@ -117,7 +117,9 @@ pub(crate) async fn prisma8() -> Result<()> {
 }
 
 async fn check_typescript_adapter(project: &Project, name: &str) -> Result<()> {
-    let mut tests = project.shell(r#"cp "$CLIENTS/node/tests/orms.mjs" . && node orms.mjs"#);
+    let script = r#"for name in orms stepped time-limit; do cp "$CLIENTS/node/tests/$name.mjs" .; done
+        node orms.mjs"#;
+    let mut tests = project.shell(script);
     let env = TestEnv::new().await?;
     env.admin.batch_execute(include_str!("../../../../../sql/schema.sql")).await?;
     env.execute(

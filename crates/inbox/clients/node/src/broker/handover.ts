@@ -1,12 +1,12 @@
 /**
  * Collects what `mustResign` needs to know about the other consumers of a queue.
  *
- * RabbitMQ does not count the standbys of a quorum queue, so a count cannot show that a loop is the last.
+ * RabbitMQ does not count the standbys of a quorum queue, so a count alone cannot show that a loop is the last.
  */
 
+import { isOverdue, mustResign } from '../deadlines/judge';
 import type { Health } from '../telemetry/status';
-import { isOverdue, mustResign } from '../watchdog/judge';
-import type { CountConsumers } from './queue';
+import type { Census } from './census';
 
 /** The pause before the consumers are counted is random, so that loops with one outage leave one after another. */
 const SPREAD_MS = 2000;
@@ -33,8 +33,9 @@ export class Handover {
     this.redeliveredAt = performance.now();
   }
 
-  async mustResign(holds: () => boolean, count: CountConsumers): Promise<boolean> {
+  async mustResign(holds: () => boolean, census: Census): Promise<boolean> {
     const { health, deadlineMs, partitions } = this;
+    if (health.unableMs > 0 && !partitions && !holds()) void census.test();
     if (!isOverdue(health.unableMs, deadlineMs, holds())) {
       [this.countAt, this.others] = [undefined, null];
       return false;
@@ -42,7 +43,7 @@ export class Handover {
     this.countAt ??= performance.now() + Math.random() * SPREAD_MS;
     if (performance.now() < this.countAt) return false;
     this.countAt = Infinity; // Other calls return at once until the answer has come.
-    const consumers = await count();
+    const consumers = await census.count();
     this.countAt = undefined;
     if (consumers === 0) return false; // A quorum queue reports that if its leader is slow.
     const others = consumers === null ? null : consumers - 1;
@@ -50,7 +51,7 @@ export class Handover {
     this.others = others;
     const now = performance.now();
     const times = { joinedAgoMs: now - this.joinedAt, redeliveredAgoMs: now - this.redeliveredAt };
-    const peers = { partitions, ...times };
+    const peers = { partitions, alone: census.countsAll && others === 0, ...times };
     const resigns = mustResign(health.unableMs, deadlineMs, holds(), peers);
     if (resigns) this.noteJoined(); // The loop may return at once, if the queue has no other consumer.
     return resigns;

@@ -2,6 +2,7 @@
 
 import { setTimeout as sleep } from 'node:timers/promises';
 import type { ConsumeMessage } from 'amqplib';
+import { CrowdedError } from '../deadlines/watch';
 import type { Handler } from '../handling/attempt';
 import { backoffMs } from '../handling/backoff';
 import { Job } from '../handling/job';
@@ -10,9 +11,9 @@ import type { Runner } from '../handling/runner';
 import { Scheduler, type SchedulerOptions } from '../handling/scheduler';
 import { describe } from '../model/errors';
 import type { Health } from '../telemetry/status';
-import { CrowdedError } from '../watchdog/watch';
+import type { Census } from './census';
 import { Handover } from './handover';
-import type { CountConsumers, Queue } from './queue';
+import type { Queue } from './queue';
 import type { Subscription } from './subscription';
 
 /** How often a loop checks whether it must give up its subscription, or can subscribe again. */
@@ -58,7 +59,7 @@ export class Intake<T> {
     private readonly options: SchedulerOptions & { signal?: AbortSignal },
   ) {
     this.scheduler = new Scheduler(options);
-    const { deadlineMs } = runner.calls.watchdog;
+    const { deadlineMs } = runner.calls.limits;
     this.handover = new Handover(health, deadlineMs, Boolean(queue.partitions));
   }
 
@@ -170,13 +171,13 @@ export class Intake<T> {
       else if (!this.subscription) early.push(item);
       else if (!ended) this.accept(item);
     };
-    await this.queue.subscribe(this.runner.reporter, ifUnattended, receive, async (subscription, count) => {
+    await this.queue.subscribe(this.runner.reporter, ifUnattended, receive, async (subscription, census) => {
       if (ended || this.options.signal?.aborted) throw ended ?? this.options.signal?.reason;
       [this.subscription, this.end] = [subscription, end];
       health.clear('broker');
       health.clear('starting');
       for (const item of early.splice(0)) this.accept(item);
-      const supervising = setInterval(() => this.supervise(count, end), CHECK_MS).unref();
+      const supervising = setInterval(() => this.supervise(census, end), CHECK_MS).unref();
       await new Promise<void>((resolve) => {
         onEnd = resolve;
       });
@@ -191,7 +192,7 @@ export class Intake<T> {
     this.wake();
   }
 
-  private async supervise(count: CountConsumers, end: (reason: unknown) => void): Promise<void> {
-    if (await this.handover.mustResign(() => this.scheduler.holds, count)) end(RESIGNED);
+  private async supervise(census: Census, end: (reason: unknown) => void): Promise<void> {
+    if (await this.handover.mustResign(() => this.scheduler.holds, census)) end(RESIGNED);
   }
 }

@@ -4,7 +4,8 @@ import { readFileSync } from 'node:fs';
 import { type ChannelModel, connect } from 'amqplib';
 import { within } from '../model/waiting';
 import type { Log } from '../telemetry/log';
-import { checkPartitions, exists, inspect, NOT_FOUND, prioritised, SET_PARTITIONS } from './partitions';
+import { Census } from './census';
+import { checkPartitions, exists, NOT_FOUND, prioritised, SET_PARTITIONS } from './partitions';
 import { type Receiver, Subscription } from './subscription';
 import { type Broker, parseAmqpUrls } from './url';
 
@@ -18,9 +19,6 @@ const SETUP_MS = 35_000;
 
 /** A smaller prefetch would make a busy partition wait for the broker after every message. */
 const PARTITION_PREFETCH_MIN = 4;
-
-/** Returns how many loops are subscribed, or null if RabbitMQ does not tell. */
-export type CountConsumers = () => Promise<number | null>;
 
 /** A queue or its partitions. */
 export class Queue {
@@ -59,11 +57,11 @@ export class Queue {
     log: Log,
     ifUnattended: boolean,
     receive: Receiver,
-    use: (subscription: Subscription, count: CountConsumers) => Promise<void>,
+    use: (subscription: Subscription, census: Census) => Promise<void>,
   ): Promise<void> {
     return this.connected(async (connection) => {
-      const count = () => this.countConsumers(connection);
-      if (ifUnattended && (await count()) !== 0) return;
+      const census = new Census(connection, this.partitions ? `${this.name}.0` : this.name);
+      if (ifUnattended && (await census.count()) !== 0) return;
       const onClose = (error?: Error) => receive(error ?? new Error('the connection was closed'));
       connection.on('close', onClose);
       let subscription: Subscription | undefined;
@@ -72,17 +70,12 @@ export class Queue {
           SETUP_MS + 1000 * (this.partitions ?? 0),
           this.start(connection, log, receive),
         );
-        await use(subscription, count);
+        await use(subscription, census);
       } finally {
         connection.off('close', onClose);
         await subscription?.close();
       }
     });
-  }
-
-  private async countConsumers(connection: ChannelModel): Promise<number | null> {
-    const answer = inspect(connection, this.partitions ? `${this.name}.0` : this.name);
-    return (await within(SETUP_MS, answer).catch(() => undefined))?.consumerCount ?? null;
   }
 
   private async start(connection: ChannelModel, log: Log, receive: Receiver): Promise<Subscription> {

@@ -3,7 +3,6 @@
 import { AsyncLocalStorage } from 'node:async_hooks';
 import { Client, Pool, type PoolClient } from 'pg';
 import { destroy } from './open-results';
-import { Pool as OwnPool } from './own-pool';
 import type { Borrower, Connection, Source } from './source';
 import { type Database, nestedAdapters, ownAdapters } from './sql';
 
@@ -67,12 +66,11 @@ function connectionOf(pool: Pool, client: PoolClient & Client): Connection {
       try {
         release(true);
       } catch {
-        // The adapter has released the connection, and is waiting for something else.
+        // The adapter has already released the connection.
       }
     },
     isPassedOn,
     plain: withoutTransaction(pool),
-    spare: () => (pool.idleCount === 0 && pool.totalCount >= pool.options.max ? outside(pool) : undefined),
   };
 }
 
@@ -102,11 +100,4 @@ function discardIdle(pool: Pool): void {
       release(true);
     });
   }
-}
-
-/** Runs each transaction on a temporary connection with the settings of the pool. */
-function outside({ options }: Pool): Source<unknown> {
-  // The pool hides the password from enumeration.
-  const pool = new OwnPool({ hosts: [{ ...options, password: options.password }] });
-  return (work, borrower) => pool.transaction(work, borrower).finally(() => pool.close());
 }

@@ -22,6 +22,11 @@ export function isTimeout(error: unknown): boolean {
   return ['55P03', '57014'].includes(sqlstate(error));
 }
 
+/** Whether the server has ended a session that was idle for longer than a handler may run. */
+export function isIdleTimeout(error: unknown): boolean {
+  return sqlstate(error) === '25P03';
+}
+
 /** Whether a function of the inbox, or its schema, does not exist. */
 export function isMissingInbox(error: unknown): boolean {
   return ['42883', '3F000'].includes(sqlstate(error));

@@ -11,7 +11,7 @@ const LOOKS = 20;
 const PAUSE_MS = 10;
 
 /** Whether the current query waits for the application to read or write, and not for the server. */
-export function awaitsApplication(client: Client): boolean {
+function awaitsApplication(client: Client): boolean {
   const query = Object(Object(client)._activeQuery);
   const cursor = query.cursor ?? query;
   // A cursor is also idle during its first read, but then it has a callback.

@@ -96,8 +96,7 @@ export function withDrizzle<T extends DrizzleTransaction>(database: {
 
 /** Lets the library ask about a commit in one round trip. An application's wrapper may only offer transactions. */
 function withPlainQueries<T>(adapter: Database<T>, client: object): Database<T> {
-  const kind = kindOf(client);
-  if (kind === 'prisma' || kind === 'prisma8' || kind === 'drizzle') ownAdapters.add(adapter);
+  if (isOrm(client)) ownAdapters.add(adapter);
   return adapter;
 }
 
@@ -137,6 +136,12 @@ function kindOf(value: unknown): 'prisma' | 'prisma8' | 'drizzle' | 'queryable' 
   if (has('execute') && Object(value).constructor?.[DRIZZLE_CLASS]) return 'drizzle';
   if (has('query')) return 'queryable';
   return has('execute') ? 'execute' : undefined;
+}
+
+/** Whether the object is a client or a transaction of Prisma or Drizzle. */
+export function isOrm(value: unknown): boolean {
+  const kind = kindOf(value);
+  return kind === 'prisma' || kind === 'prisma8' || kind === 'drizzle';
 }
 
 export function asQueryable(transaction: Transaction): Queryable {

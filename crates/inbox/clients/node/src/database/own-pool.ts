@@ -18,7 +18,7 @@ const ACCEPTABLE = {
   'read-write': "select current_setting('transaction_read_only') = 'off'",
 };
 
-/** Opens pg connections as they are needed, and keeps them. */
+/** Opens pg connections as they are needed, and keeps them. An idle one does not keep the process alive. */
 export class Pool {
   private readonly open = new Set<Client>();
   private idle: Client[] = [];
@@ -32,6 +32,8 @@ export class Pool {
 
   readonly transaction: Source<ClientBase> = async (work, borrower) => {
     const client = this.idle.pop() ?? (await this.connect(borrower));
+    const socket = client.connection.stream as Socket;
+    socket.ref();
     borrower.attach({ client, discard: () => this.discard(client) });
     try {
       const sql = new Pipelined(client);
@@ -44,6 +46,7 @@ export class Pool {
       if (suspect || !(await rollBack().catch(() => false))) this.discard(client);
       throw error;
     } finally {
+      socket.unref();
       if (this.open.has(client)) this.idle.push(client);
     }
   };

@@ -12,6 +12,15 @@ export function isPostgresJs(client: unknown): boolean {
   return typeof client === 'function' && 'unsafe' in client && 'begin' in client;
 }
 
+/**
+ * Cancels what a transaction of Drizzle on Postgres.js 4 is waiting for, because that driver hides its socket. It
+ * closes the connection if the server does not answer the request.
+ */
+export function cancelStatements(transaction: unknown): void {
+  const client = Object(transaction).session?.client;
+  if (typeof client === 'function' && 'unsafe' in client) client.cancel?.()?.catch(() => {});
+}
+
 /** Runs `work` in a transaction of Drizzle on Postgres.js. */
 export async function whileConnected<T extends object>(
   database: { transaction(work: (transaction: T) => Promise<void>): Promise<unknown> },

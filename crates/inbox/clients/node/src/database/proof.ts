@@ -48,21 +48,22 @@ export class UnknownOutcomeError extends Error {
 
 /** What has to be proven about one call of an adapter. If that repeats the work, the last run counts. */
 export class Proof {
-  /** Is set if the commit has to be proven. */
+  /** Is set if the commit can lead to an acknowledgement. */
   ticket?: string;
+  isWaived = false;
   private runs = 0;
 
   /** Splits the result of a query from `withTicket`, and returns the query's own value. */
   takeTicket(answer: string): string {
     const [value = '', ticket] = answer.split('@');
-    this.ticket = ticket;
+    [this.ticket, this.isWaived] = [ticket, false];
     this.runs += 1;
     return value;
   }
 
   /** A duplicate is the server's word about an earlier commit, unless an earlier run may have made the claim. */
   waiveForDuplicates(): void {
-    if (this.runs === 1) this.ticket = undefined;
+    this.isWaived = this.runs === 1;
   }
 }
 

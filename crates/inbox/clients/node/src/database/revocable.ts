@@ -24,7 +24,7 @@ const RELEASE = /^release savepoint sp\d+$/;
 /** Calls `handler` with a view of `transaction`. Prisma refuses late queries by itself. */
 export async function lend<T>(transaction: T, handler: (transaction: T) => unknown): Promise<void> {
   const steps = new Steps();
-  const guard = new Guard('the handler has returned', steps);
+  const guard = new Guard('the handler has returned or run out of time', steps);
   const members: Members = Object(transaction);
   try {
     await handler((isDrizzle(members) || isPg(members) ? guard.view(members) : transaction) as T);

@@ -24,12 +24,10 @@ export interface Connection {
   readonly client: Client;
   /** Destroys the socket, and those of the pool's idle connections, which probably lead to the same server. */
   discard(): void;
-  /** Frees the place of a discarded connection in its pool, for an adapter that never releases it. */
+  /** Frees the place of a discarded connection in its pool, without waiting for the adapter. */
   reclaim?(): void;
   /** Whether the pool has lent the client to someone else by now. */
   isPassedOn?(): boolean;
   /** Borrows from the same pool, and opens no transaction. */
   readonly plain?: Source<unknown>;
-  /** If the pool has no room for a heartbeat, returns a source that connects outside it. */
-  spare?(): Source<unknown> | undefined;
 }

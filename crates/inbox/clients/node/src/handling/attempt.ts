@@ -3,19 +3,25 @@
 import { randomUUID } from 'node:crypto';
 import { types } from 'node:util';
 import type { ClientBase } from 'pg';
-import { isAboutTheMessage, isConflict, isConnectionError, isTimeout } from '../database/errors';
+import {
+  isAboutTheMessage,
+  isConflict,
+  isConnectionError,
+  isIdleTimeout,
+  isTimeout,
+} from '../database/errors';
 import { RolledBackError, UnknownOutcomeError } from '../database/proof';
 import { lend } from '../database/revocable';
 import { Pipelined } from '../database/sql';
+import { type Calls, LOCK_WAIT_MS } from '../deadlines/calls';
+import { guardCall, handlerSetup } from '../deadlines/setup';
+import { CrowdedError, DeadlineError, LimitError, type Watch } from '../deadlines/watch';
+import type { Work } from '../deadlines/watchdog';
 import { describe, EarlyError, MismatchError, PoisonError, readable, sqlstate } from '../model/errors';
 import type { Delivered, Inbox, Outcome } from '../model/message';
 import type { AttemptOptions } from '../model/options';
 import { causedBy } from '../outbox/cause';
 import { inSpan } from '../telemetry/tracing';
-import { type Calls, LOCK_WAIT_MS } from '../watchdog/calls';
-import type { Work } from '../watchdog/patrol';
-import { setup } from '../watchdog/setup';
-import { CrowdedError, DeadlineError } from '../watchdog/watch';
 import {
   ANY_ISOLATION,
   type Claim,
@@ -33,8 +39,16 @@ import { describeOutage, type Reporter } from './reporter';
 import type { Kind, Result } from './result';
 import { GUARD, handleAll, ROLLBACK, TransactionRecord } from './transaction';
 
-/** Writes through its second argument, and neither commits nor rolls back. */
-export type Handler<T = ClientBase> = (message: Delivered, database: T) => Promise<unknown>;
+/**
+ * Writes through its second argument, and neither commits nor rolls back.
+ *
+ * `signal` is aborted when the call exceeds `handlerTimeoutMs`. Its message has then failed, and its work is rolled back.
+ */
+export type Handler<T = ClientBase> = (
+  message: Delivered,
+  database: T,
+  signal: AbortSignal,
+) => Promise<unknown>;
 
 /** Leaves the transaction of a claim whose verdict was `defer`. */
 const DEFER = new Error('the aggregate has deferred messages');
@@ -69,11 +83,11 @@ export class Attempt<T> {
   ) {}
 
   /** Rejects unless the database accepts a claim. The trial claim is rolled back. */
-  async check(timeoutMs?: number): Promise<void> {
+  async check(statementMs?: number): Promise<void> {
     const job = new Job({ id: randomUUID(), body: Buffer.alloc(0) });
     const claim = claimOf(this.inbox, job.message, { queue: this.store.queue, isSerial: false });
     const rollBack = () => Promise.reject(ROLLBACK);
-    await this.transact(job, claim, new TransactionRecord(), rollBack, { timeoutMs });
+    await this.transact(job, claim, new TransactionRecord(), rollBack, { statementMs });
   }
 
   /**
@@ -106,8 +120,6 @@ export class Attempt<T> {
 
   /** Tells a lock on one message from a locked table or an overloaded server. */
   private acceptsOtherMessages(): Promise<boolean> {
-    // The lock may belong to one of our own dead connections, which is part of an outage.
-    if (this.calls.watchdog.abandoned.size > 0) return Promise.resolve(false);
     return this.check(LOCK_WAIT_MS).then(
       () => true,
       () => false,
@@ -118,14 +130,14 @@ export class Attempt<T> {
   private async handle(jobs: Job[], claim: Claim, handler: Handler<T>): Promise<[Job, Result][]> {
     const [first, record, { signal }] = [jobs[0] as Job, new TransactionRecord(), this.options];
     if (first.message.redelivered && !first.noted && !first.taken) {
-      if (this.store.isAttended && isWorn(first.message)) return [[first, { kind: 'worn' }]];
+      if (isWorn(first.message)) return [[first, { kind: 'worn' }]];
       const refusal = await this.store.noteStart(first, claim);
       if (refusal) return [[first, refusal]];
     }
     const work: Work<T> = async (transaction, watch) => {
       // This worker may have been waiting for a connection or a lock.
       if (signal?.aborted) throw ROLLBACK;
-      const handle = (job: Job) => this.invoke(handler, job, transaction);
+      const handle = (job: Job) => this.invoke(handler, job, transaction, watch);
       await handleAll(watch, jobs, (job) => this.claimOf(job), handle, record, signal);
     };
     const takeTurn = jobs.length > 1 && performance.now() < this.turnsUntil;
@@ -133,6 +145,7 @@ export class Attempt<T> {
       const committed = await this.transact(first, claim, record, work, { takeTurn });
       if (committed && !record.failure) return record.claimed;
     } catch (cause) {
+      if (cause instanceof LimitError) record.fail(record.lastCalled as Job, cause, 'lost');
       const isOutage = [DeadlineError, CrowdedError, UnknownOutcomeError].some((it) => cause instanceof it);
       if (isOutage && !record.failedByItself && !record.wasEnded) throw cause;
       if (!record.failure) {
@@ -141,6 +154,10 @@ export class Attempt<T> {
         const isLost = isConnectionError(cause) && !(cause instanceof RolledBackError);
         record.fail(first, cause, isLost ? 'lost' : 'open');
       }
+    }
+    // The server's timeout comes before the library's if this process was frozen.
+    if (isIdleTimeout(record.failure?.[1].error)) {
+      record.fail(record.lastCalled ?? first, new LimitError(this.calls.limits), 'lost');
     }
     // A handler can give up because the loop is stopping.
     if (!record.failure || (signal?.aborted && !record.wasEnded)) return [];
@@ -171,18 +188,16 @@ export class Attempt<T> {
     claim: Claim,
     record: TransactionRecord,
     work: Work<T>,
-    { takeTurn = false, timeoutMs = this.calls.timeoutMs },
+    { takeTurn = false, statementMs = this.calls.limits.statementMs },
   ): Promise<boolean> {
+    const limits = { ...this.calls.limits, statementMs };
     try {
       await this.calls.transact(async (transaction, watch) => {
         // An ORM needs a round trip for each statement of the setup.
         record.oneCall = !(watch.sql instanceof Pipelined || this.hasReadOnlyRole || takeTurn);
         const [source, statements] = record.oneCall
-          ? [`postrider.inbox_guard(${watch.number}, ${timeoutMs})`, []]
-          : [
-              ANY_ISOLATION,
-              [...setup(watch, timeoutMs, 'handler'), ...(takeTurn ? [this.turn()] : []), ...GUARD],
-            ];
+          ? [guardCall(limits), []]
+          : [ANY_ISOLATION, [...handlerSetup(limits), ...(takeTurn ? [this.turn()] : []), ...GUARD]];
         const query = claimStatement(claim, `${source} ${SUPPORTED_INBOX}`);
         const verdict = await watch.fetchWithTicket(query, statements);
         this.reporter.health?.clear('database');
@@ -199,14 +214,15 @@ export class Attempt<T> {
       this.hasReadOnlyRole = (await this.calls.call([READ_ONLY_ROLE])) === 'on';
       if (!this.hasReadOnlyRole) throw error;
     }
-    return this.transact(job, claim, record, work, { takeTurn, timeoutMs });
+    return this.transact(job, claim, record, work, { takeTurn, statementMs });
   }
 
   /** Rejects with the handler's error even if ending its span or recording its metrics fails too. */
-  private async invoke(handler: Handler<T>, job: Job, transaction: T): Promise<unknown> {
+  private async invoke(handler: Handler<T>, job: Job, transaction: T, watch: Watch): Promise<unknown> {
     // A copy made from the stored form is exactly what a retry would get, and the handler may change it.
     const message = decodeMessage(job.properties, Buffer.from(job.message.body));
-    const call = async (lent: T) => requireFinished(await handler(message, lent));
+    const call = (lent: T) =>
+      watch.callHandler(async (signal) => requireFinished(await handler(message, lent, signal)));
     let failure: { error: unknown } | undefined;
     const remember = (error: unknown) => {
       failure = { error: readable(error) };

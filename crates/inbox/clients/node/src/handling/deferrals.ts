@@ -1,9 +1,9 @@
 /** Calls the functions of inbox_deferred.sql, which has the rules for deferred messages. */
 
 import { interval, type Statement } from '../database/sql';
+import type { Calls } from '../deadlines/calls';
 import { describe } from '../model/errors';
 import type { Inbox } from '../model/message';
-import type { Calls } from '../watchdog/calls';
 import { aggregateOf, positionOf, SUPPORTED_INBOX, storable, usableId } from './claims';
 import { Job, type Taken } from './job';
 import { decodeMessage } from './properties';
@@ -23,7 +23,7 @@ const TAKE = `select json_build_object('verdict', verdict, 'bookmark', bookmark,
   from postrider.inbox_take($1::text, $2::text, $3::text::boolean, $4::text) ${SUPPORTED_INBOX}`;
 
 const SETTLE = `select postrider.inbox_settle($1::text::bigint, $2::text::bigint, $3::text::interval, $4::text,
-  $5::text)`;
+  $5::text) from set_config('postrider.serial', $6::text, true)`;
 
 type NoJob = 'idle' | 'again' | 'alone' | 'slow';
 
@@ -36,16 +36,16 @@ interface TakeResult extends Taken {
 
 /** The deferred messages of one consumer and queue. */
 export class Deferrals<T> extends Store<T> {
-  /** Whether anything will retry a stored message. */
-  isAttended = false;
   private readonly retryFor: string;
   private bookmark: string | null = null;
 
+  /** @param isSerial Whether retries and deliveries exclude each other, so that failing retries have to take turns. */
   constructor(
     inbox: Inbox,
     calls: Calls<T>,
     readonly queue: string,
     retryForMs: number,
+    private readonly isSerial: boolean,
   ) {
     super(inbox, calls);
     if (!(typeof retryForMs === 'number' && retryForMs > 0)) {
@@ -80,11 +80,6 @@ export class Deferrals<T> extends Store<T> {
 
   /** Performs the step `store`, which also removes the note of the attempt. */
   async save(job: Job): Promise<Result> {
-    if (!this.isAttended) {
-      if (job.step.reason === 'failed' || job.step.reason === 'poison') await this.setBaseline(job);
-      await this.cancelNote(job);
-      return { kind: 'unattended' };
-    }
     const text = job.step.cause?.text?.slice(0, 10_000) ?? '';
     const state = await (job.taken ? this.settle(job, job.taken, text) : this.defer(job, text));
     job.noted = false;
@@ -93,7 +88,7 @@ export class Deferrals<T> extends Store<T> {
 
   /** Returns a warning about deferred messages that this consumer will not retry, or an empty text. */
   stranded(): Promise<string> {
-    const values = [this.inbox.consumer, this.isAttended ? this.queue : null];
+    const values = [this.inbox.consumer, this.queue];
     return this.calls.call(['select postrider.inbox_stranded($1::text, $2::text)', values]);
   }
 
@@ -122,7 +117,10 @@ export class Deferrals<T> extends Store<T> {
   /** Ends a retry. This needs no proof, because the message stays in the database if the transaction is lost. */
   private settle({ step }: Job, { number, attempt }: Taken, text: string): Promise<string> {
     const values = [number, attempt, this.retryFor, step.reason ?? null];
-    const settle = (error: string): Statement => [SETTLE, [...values, error || null]];
+    const settle = (error: string): Statement => [
+      SETTLE,
+      [...values, error || null, this.isSerial ? 'on' : 'off'],
+    ];
     return this.calls.callWithContent([settle(text), settle(asAscii(text))]);
   }
 }

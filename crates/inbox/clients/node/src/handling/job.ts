@@ -1,11 +1,10 @@
 /** A message on its way through a consumer. */
 
-import type { RejectedError } from '../model/errors';
 import type { Delivered, Message, Outcome, Properties } from '../model/message';
 import { withOriginalRoute } from '../model/route';
 import { History, type Step } from './policy';
 import { encodeProperties } from './properties';
-import { asRejection, type Result } from './result';
+import type { Result } from './result';
 
 /** An attempt that `inbox_take` has started. */
 export interface Taken {
@@ -63,7 +62,7 @@ export class Job {
   }
 
   get done(): boolean {
-    return this.step.action === 'acknowledge' || this.step.action === 'reject';
+    return this.step.action === 'acknowledge';
   }
 
   /** Whether the next step is an attempt beside which no other handler may run. */
@@ -77,14 +76,8 @@ export class Job {
     return this.encoded;
   }
 
-  /** The error that describes why the message is not handled. */
-  rejection(): RejectedError {
-    return asRejection(this.step.cause ?? this.result, this.history.failures);
-  }
-
-  /** What a processor returns or throws for a job that is done. */
+  /** What a processor returns for a job that is done. */
   verdict(): Outcome | 'deferred' {
-    if (this.step.action === 'reject') throw this.rejection();
     const { outcome } = this.step;
     return outcome === 'process' || outcome === 'duplicate' || outcome === 'stale' ? outcome : 'deferred';
   }

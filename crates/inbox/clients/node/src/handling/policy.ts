@@ -18,10 +18,10 @@ const FREE_LOSSES = 2;
 
 /** What the runner does next with a message. `wait` is followed by an attempt. */
 export interface Step {
-  readonly action: 'acknowledge' | 'wait' | 'store' | 'reject';
+  readonly action: 'acknowledge' | 'wait' | 'store';
   /** The result that has led to this step. */
   readonly cause?: Result;
-  /** The reason that is stored with the message, or for which a processor rejects it. */
+  /** The reason that is stored with the message. */
   readonly reason?: RejectedError['reason'] | 'failed' | 'crashed' | 'redelivered';
   /** The time before the action, without jitter. */
   readonly pauseMs?: number;
@@ -65,7 +65,7 @@ export class Policy {
   /** Returns the step that follows the result of `last`, and updates the history. */
   next(last: Step, history: History, result: Result): Step {
     // The database works, so the next outage starts with a short pause.
-    if (['unattended', 'early', 'conflict', 'full', 'hold'].includes(result.kind)) history.outages = 0;
+    if (['early', 'conflict', 'full', 'hold'].includes(result.kind)) history.outages = 0;
     switch (result.kind) {
       case 'process':
       case 'duplicate':
@@ -88,6 +88,7 @@ export class Policy {
         // This is probably an outage. The handler is blamed if it recurs while the database works.
         history.lostAfter = this.outages;
         return { action: 'wait', pauseMs: 100 };
+      case 'timed_out':
       case 'failed':
         return this.afterFailure(history, result);
       case 'poison':
@@ -98,13 +99,12 @@ export class Policy {
         return repeat(last, 1000, last.problem === 'full' ? 'full' : undefined);
       case 'outage': {
         this.outages++;
-        // The outage explains a lost connection, so that failure is forgotten.
-        const isExcused = last.cause?.kind === 'lost' && history.losses <= FREE_LOSSES;
+        // The outage explains a lost connection or a timeout, so that failure is forgotten.
+        const isExcused =
+          (last.cause?.kind === 'lost' || last.cause?.kind === 'timed_out') && history.losses <= FREE_LOSSES;
         const step: Step = isExcused ? { action: 'wait' } : last;
         return repeat(step, doublingMs(++history.outages, 5000), 'database');
       }
-      case 'unattended':
-        return this.withoutStoring(last, history);
       default:
         return this.setAside(last, history, result);
     }
@@ -112,24 +112,10 @@ export class Policy {
 
   private afterFailure(history: History, cause: Result): Step {
     history.failures++;
-    if (history.inPlace && history.failures < this.attempts) return retryInPlace(history, cause);
+    if (history.inPlace && history.failures < this.attempts) {
+      return { action: 'wait', cause, pauseMs: doublingMs(history.failures, 30_000), outcome: 'retry' };
+    }
     return { action: 'store', cause, reason: 'failed' };
-  }
-
-  /** Keeps a processor's message for as long as a later one of its aggregate could overtake it. */
-  private withoutStoring({ cause, reason }: Step, history: History): Step {
-    const reject = (why: RejectedError['reason']): Step => ({
-      action: 'reject',
-      cause,
-      reason: why,
-      outcome: why,
-    });
-    if (reason === 'poison' || reason === 'mismatch') return reject(reason);
-    if (reason === 'crashed' || (reason === 'failed' && history.inPlace)) return reject('exhausted');
-    if (reason === 'failed') return retryInPlace(history, cause);
-    history.holds++;
-    if (cause?.kind === 'early' && history.holds >= this.attempts) return reject('early');
-    return { action: 'wait', cause, pauseMs: doublingMs(history.holds, 30_000) };
   }
 
   /** Decides about a message that cannot be handled now. */
@@ -172,10 +158,6 @@ export class Policy {
         throw new Error(`the policy has no rule for the result ${result.kind}`);
     }
   }
-}
-
-function retryInPlace({ failures }: History, cause?: Result): Step {
-  return { action: 'wait', cause, pauseMs: doublingMs(failures, 30_000), outcome: 'retry' };
 }
 
 function repeat({ action, cause, reason }: Step, pauseMs: number, problem?: Step['problem']): Step {

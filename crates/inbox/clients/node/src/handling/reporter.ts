@@ -74,7 +74,7 @@ export class Reporter extends Log implements HasHealth {
   }
 
   /** A failure is logged when it has been stored, together with what has become of the message. */
-  private lineAbout({ message, result, step: { action, cause, outcome } }: Job): Line | undefined {
+  private lineAbout({ message, result, step: { cause, outcome } }: Job): Line | undefined {
     if (outcome === 'retry' && result === cause)
       return ['warn', `failed, retrying: ${result.text}`, result.error];
     switch (result.kind) {
@@ -98,11 +98,6 @@ export class Reporter extends Log implements HasHealth {
         return ['warn', `waiting for a lock: ${result.text}`];
       case 'worn':
         return ['warn', 'delivered many times, so it is deferred before the broker drops it'];
-      case 'unattended': {
-        const why = cause?.text ?? 'earlier messages of this aggregate are deferred';
-        const text = `kept in this process, because runDue has not been called: ${why}`;
-        return action === 'wait' ? ['warn', text, cause?.error] : undefined;
-      }
       case 'retrying':
       case 'blocked':
         return cause

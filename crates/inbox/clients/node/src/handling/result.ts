@@ -1,7 +1,5 @@
 /** What an attempt or a step tells the policy. */
 
-import { describe, EarlyError, MismatchError, PoisonError, RejectedError } from '../model/errors';
-
 export type Kind =
   // An attempt has committed, with this verdict.
   | 'process'
@@ -21,6 +19,7 @@ export type Kind =
   | 'poison' // The handler threw `PoisonError` or ended the transaction.
   | 'conflict' // A serialization failure or a deadlock occurred.
   | 'lost' // The handler lost its connection.
+  | 'timed_out' // The handler exceeded its time limit.
   | 'interrupted' // A shutdown has ended a retry.
   // The step `store` has ended.
   | 'handled' // The message is completed, so there is nothing to store.
@@ -30,7 +29,6 @@ export type Kind =
   | 'hold' // Nothing was stored, because the aggregate is catching up.
   | 'full' // The deferred messages are at their limit.
   | 'locked' // Another transaction has locked the aggregate.
-  | 'unattended' // Nothing was stored, because nothing would retry it.
   // An attempt or a step could not use the database.
   | 'outage'
   | 'crowded'; // There was no free connection, although the database is answering other transactions.
@@ -40,20 +38,4 @@ export interface Result {
   /** The description that is logged, and stored with the message. */
   readonly text?: string;
   readonly error?: unknown;
-}
-
-const REJECTIONS: Partial<Record<Kind, typeof RejectedError>> = {
-  early: EarlyError,
-  mismatch: MismatchError,
-  invalid: PoisonError,
-  poison: PoisonError,
-};
-
-/** The error for a message that is rejected because of this result. A handler's own `PoisonError` is passed on. */
-export function asRejection({ kind, text, error }: Result, attempts: number): RejectedError {
-  const isOwn = kind === 'poison' && error instanceof PoisonError && text === describe(error);
-  // The handler's error may be frozen.
-  if (isOwn && Reflect.set(error, 'attempts', attempts)) return error;
-  const rejection = new (REJECTIONS[kind] ?? RejectedError)(text, { cause: error });
-  return Object.assign(rejection, { attempts });
 }

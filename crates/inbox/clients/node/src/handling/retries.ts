@@ -2,8 +2,8 @@
 
 import { setMaxListeners } from 'node:events';
 import { setTimeout as sleep } from 'node:timers/promises';
+import { CrowdedError } from '../deadlines/watch';
 import { untraced } from '../telemetry/tracing';
-import { CrowdedError } from '../watchdog/watch';
 import type { Handler } from './attempt';
 import { backoffMs } from './backoff';
 import type { Job } from './job';
@@ -31,7 +31,6 @@ export class Retries<T> {
         return job;
       });
       if (result === 'idle') break;
-      if (result === 'slow') await this.runner.calls.heartbeats.lookForFrozen();
       if (typeof result !== 'string') {
         await this.finish(result, handler, signal);
         count++;
@@ -43,9 +42,9 @@ export class Retries<T> {
 
   /**
    * Runs retries on several workers until `signal` is aborted. While nothing is due, one of them polls. A worker
-   * that finds a message wakes the next one.
+   * that finds a message wakes the next one. The pause between two polls does not keep the process alive.
    */
-  async run(handler: Handler<T>, workers: number, signal: AbortSignal, onIdle: () => void): Promise<void> {
+  async run(handler: Handler<T>, workers: number, signal: AbortSignal, onIdle?: () => void): Promise<void> {
     const idle: (() => void)[] = [];
     const wakeOne = () => idle.pop()?.();
     let timer: NodeJS.Timeout | undefined;
@@ -60,9 +59,10 @@ export class Retries<T> {
         await this.runDue(handler, signal, wakeOne).catch((error) =>
           this.runner.reporter.warn(`a retry ended unexpectedly: ${describeOutage(error)}`),
         );
-        if (idle.length + 1 >= workers) onIdle();
+        if (idle.length + 1 >= workers) onIdle?.();
         clearTimeout(timer);
-        if (!signal.aborted) timer = setTimeout(wakeOne, Math.max(POLL_MS, backoffMs(this.failures, 5000)));
+        if (!signal.aborted)
+          timer = setTimeout(wakeOne, Math.max(POLL_MS, backoffMs(this.failures, 5000))).unref();
       }
     };
     await Promise.all(Array.from({ length: workers }, work));

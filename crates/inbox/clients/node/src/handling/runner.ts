@@ -2,11 +2,12 @@
 
 import { isConflict } from '../database/errors';
 import type { Source } from '../database/source';
+import { Calls } from '../deadlines/calls';
+import { limitsOf } from '../deadlines/setup';
+import { CrowdedError } from '../deadlines/watch';
 import { describe, sqlstate } from '../model/errors';
 import type { Inbox } from '../model/message';
 import type { AttemptOptions } from '../model/options';
-import { Calls } from '../watchdog/calls';
-import { CrowdedError } from '../watchdog/watch';
 import { Attempt, type Handler } from './attempt';
 import { jittered } from './backoff';
 import { aggregateOf } from './claims';
@@ -32,24 +33,14 @@ export class Runner<T> {
   private readonly isSerial: boolean;
   private checkedStranded = false;
 
-  constructor(
-    inbox: Inbox,
-    source: Source<T>,
-    options: AttemptOptions,
-    { workers = 1, isAttended = false } = {},
-  ) {
-    const { attempts = 8, statementTimeoutMs = 30_000 } = options;
-    const { queue = inbox.source ?? '' } = options;
-    if (!(statementTimeoutMs >= 0 && statementTimeoutMs < 2.1e9)) {
-      throw new TypeError('statementTimeoutMs must be between 0 and 24 days');
-    }
+  constructor(inbox: Inbox, source: Source<T>, options: AttemptOptions, workers = 1) {
+    const { attempts = 8, queue = inbox.source ?? '', retryForMs, signal } = options;
     if (!(attempts >= 1)) throw new TypeError('attempts must be at least 1');
     this.reporter = new Reporter(inbox.consumer, options);
-    this.calls = new Calls(source, statementTimeoutMs, this.reporter, options.signal);
-    this.deferrals = new Deferrals(inbox, this.calls, queue, options.retryForMs ?? THREE_DAYS_MS);
-    this.deferrals.isAttended = isAttended;
-    this.policy = new Policy(attempts);
     this.isSerial = workers < 2;
+    this.calls = new Calls(source, limitsOf(options), { reporter: this.reporter, workers, signal });
+    this.deferrals = new Deferrals(inbox, this.calls, queue, retryForMs ?? THREE_DAYS_MS, this.isSerial);
+    this.policy = new Policy(attempts);
     this.attempt = new Attempt(inbox, this.calls, this.deferrals, this.reporter, options, this.isSerial);
   }
 

@@ -1,8 +1,8 @@
 /** What a consumer notes about an attempt outside the handler's transaction. */
 
 import { isAboutTheMessage } from '../database/errors';
+import type { Calls } from '../deadlines/calls';
 import type { Inbox } from '../model/message';
-import type { Calls } from '../watchdog/calls';
 import { type Claim, positionOf, usableId } from './claims';
 import type { Job } from './job';
 import type { Result } from './result';

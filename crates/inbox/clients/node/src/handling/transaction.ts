@@ -2,9 +2,9 @@
 
 import { isConflict } from '../database/errors';
 import { fetch, Pipelined, type Queryable } from '../database/sql';
+import { LimitError, type Watch } from '../deadlines/watch';
 import { describeFailure, PoisonError, sqlstate } from '../model/errors';
 import type { Outcome } from '../model/message';
-import type { Watch } from '../watchdog/watch';
 import { type Claim, checkClaims, declareClaims } from './claims';
 import type { Job } from './job';
 import type { Result } from './result';
@@ -50,13 +50,15 @@ export class TransactionRecord {
   failedByItself = false;
   /** How many handlers have been called. */
   handlers = 0;
+  lastCalled?: Job;
 
   /**
    * Whether the failure is the job's result. Otherwise an earlier handler may have caused it. A handler that has ended
-   * the transaction must not run again, and a conflict costs no attempt anyway.
+   * the transaction must not run again, one that hangs would cost its limit twice, and a conflict costs no attempt.
    */
   get failureCounts(): boolean {
-    return this.handlers <= 1 || this.wasEnded || this.failure?.[1].kind === 'conflict';
+    const kind = this.failure?.[1].kind;
+    return this.handlers <= 1 || this.wasEnded || kind === 'timed_out' || kind === 'conflict';
   }
 
   /** Records the first claim. It forgets an earlier run, because a `Database` may repeat the transaction by itself. */
@@ -77,6 +79,7 @@ function classify(error: unknown, state: State): Result {
   const text = describeFailure(error);
   // Another attempt could repeat what the handler wrote outside the transaction.
   if (state === 'ended') return { kind: 'poison', text: `${ENDED}: ${text}`, error };
+  if (error instanceof LimitError) return { kind: 'timed_out', text, error };
   if (state === 'lost') return { kind: 'lost', text, error };
   if (error instanceof PoisonError) return { kind: 'poison', text, error };
   return { kind: isConflict(error) ? 'conflict' : 'failed', text, error };
@@ -121,8 +124,8 @@ export async function handleAll(
     watch.proceed('commit');
     await (sql instanceof Pipelined ? sql.commitAfter(RELEASE_GUARD) : watch.fetch([RELEASE_GUARD]));
   } catch (cause) {
-    // The failure is recorded, and no connection is left to examine.
-    if (cause === ROLLBACK || (record.failedByItself && watch.isAborted)) throw ROLLBACK;
+    // No connection is left to examine.
+    if (cause === ROLLBACK || watch.failure) throw cause;
     // The statement after a handler fails like this if the handler has broken or ended the transaction.
     const blamed = inHandler || ['', '25P02', '34000'].includes(sqlstate(cause));
     const [job, { kind }] = record.claimed.at(-1) as [Job, Result];
@@ -143,16 +146,18 @@ async function callHandler(
   record: TransactionRecord,
 ): Promise<void> {
   record.handlers += 1;
-  await watch.handle(async () => {
+  record.lastCalled = job;
+  const isLeftOpen = await watch.handle(async () => {
     try {
       await handle(job);
     } catch (error) {
-      record.failedByItself = !watch.isAborted;
+      record.failedByItself = !watch.failure;
       record.fail(job, error, 'lost'); // This stands if the watchdog has to end one of the next waits.
     }
+    return watch.closeIfLeftOpen();
   });
   const failure = record.failure?.[1];
-  if (await watch.closeIfLeftOpen()) {
+  if (isLeftOpen) {
     record.failedByItself = true;
     record.fail(job, failure ? failure.error : new Error(LEFT_OPEN), 'open');
     throw ROLLBACK;

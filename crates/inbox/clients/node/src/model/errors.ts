@@ -1,12 +1,10 @@
 import { inspect } from 'node:util';
 import { stackWithoutValues, withoutValues } from './redaction';
 
-/** The message was not handled. Dead-letter it instead of acknowledging it. */
-export class RejectedError extends Error {
+/** The message was not handled. After `claim`, dead-letter it instead of acknowledging it. */
+export abstract class RejectedError extends Error {
   override readonly name = this.constructor.name;
-  readonly reason: 'exhausted' | 'mismatch' | 'early' | 'poison' = 'exhausted';
-  attempts = 0;
-  firstFailedAt = new Date();
+  abstract readonly reason: 'mismatch' | 'early' | 'poison';
 }
 
 /** A message with the same id and a different body was handled before. */

@@ -1,6 +1,5 @@
 /** The options that `consume` and `Processor` share. */
 
-import type { RejectedError } from './errors';
 import type { Message, Outcome, Properties } from './message';
 
 export interface AttemptOptions extends RetryOptions {
@@ -8,7 +7,9 @@ export interface AttemptOptions extends RetryOptions {
   retryForMs?: number;
   /** How often a single worker tries a message without an aggregate before others may overtake it. Default: 8. */
   attempts?: number;
-  /** The time limit of each SQL statement, or 0 for none. Default: 30,000. */
+  /** The time limit of each call of the handler, after which its message has failed. Default: 60,000. */
+  handlerTimeoutMs?: number;
+  /** The time limit of each SQL statement, or 0 for that of the handler. Default: 30,000. */
   statementTimeoutMs?: number;
   /** Names the queue in metrics and spans. A `Processor` runs the retries that were stored under this name. */
   queue?: string;
@@ -16,7 +17,7 @@ export interface AttemptOptions extends RetryOptions {
   onOutcome?(message: Message & Properties, outcome: AnyOutcome, ms: number): void;
 }
 
-export type AnyOutcome = Outcome | 'retry' | RejectedError['reason'] | 'deferred' | 'stopped';
+export type AnyOutcome = Outcome | 'retry' | 'deferred' | 'stopped';
 
 /** `console` and most logging libraries fit this interface. */
 export interface Logger {
@@ -29,7 +30,7 @@ export interface Logger {
 }
 
 export interface RetryOptions {
-  /** Stops at the next wait. A running handler is allowed to finish. */
+  /** Stops at the next wait. A running handler is allowed to finish within its time limit. */
   signal?: AbortSignal;
   /** By default, warnings and errors go to the console. */
   logger?: Logger;

@@ -14,19 +14,8 @@ interface Route {
 export function withOriginalRoute(message: Delivered): Delivered {
   if (message.exchange) return message;
   const { headers } = message;
-  const parked = parkedRoute(message);
   const resent = asRoute(headers.postrider_exchange, headers.postrider_routing_key);
-  const queue = (parked ?? message).routingKey ?? '';
-  // A route through the default exchange comes last, because it may be that of an earlier return.
-  const route = parked?.exchange ? parked : (resent ?? deadRoute(headers, queue) ?? parked);
-  return route ? { ...message, ...route } : message;
-}
-
-/** Ignores headers that were copied from another message. Releases before 0.12 recorded no id. */
-function parkedRoute({ id, routingKey, headers }: Delivered): Route | undefined {
-  const parkedId = headers.inbox_parked_message_id;
-  const isOwn = parkedId === undefined ? headers.inbox_parked_queue === (routingKey ?? '') : parkedId === id;
-  return isOwn ? asRoute(headers.inbox_parked_exchange, headers.inbox_parked_routing_key) : undefined;
+  return { ...message, ...(resent ?? deadRoute(headers, message.routingKey ?? '')) };
 }
 
 /** The route by which the message had reached `queue` before the broker dead-lettered it. */

@@ -8,7 +8,7 @@ export class Status {
   /** Whether the loop is subscribed and able to handle messages. */
   readonly ready: boolean = false;
   /** Why it is not ready. */
-  readonly reason: 'starting' | 'broker' | 'database' | 'full' | 'stopped' | undefined = 'starting';
+  readonly reason: 'starting' | 'broker' | 'database' | 'full' | 'stuck' | 'stopped' | undefined = 'starting';
   /** The server's message, or an empty string. */
   readonly detail: string = '';
 }
@@ -17,7 +17,16 @@ export class Status {
  * The first of these that applies is reported. Two others are reported as `database`: `polling` is an error while
  * looking for retries, and `silence` means that the watchdog has found a transaction overdue.
  */
-const PROBLEMS = ['stopped', 'database', 'polling', 'silence', 'broker', 'full', 'starting'] as const;
+const PROBLEMS = [
+  'stopped',
+  'database',
+  'polling',
+  'silence',
+  'broker',
+  'full',
+  'starting',
+  'stuck',
+] as const;
 
 export type Problem = (typeof PROBLEMS)[number];
 
@@ -69,7 +78,7 @@ export class Health {
     if (reason !== 'database') this.unableSince = undefined;
     const current: Status = { ready: !first, reason, detail: (first && this.problems.get(first)) ?? '' };
     Object.assign(this.status, current);
-    this.metrics?.setConnected(current.ready || reason === 'full');
+    this.metrics?.setConnected(current.ready || reason === 'full' || reason === 'stuck');
     if (reason === 'database' || reason === 'broker') {
       this.hadOutage = true;
     } else if (this.hadOutage && current.ready) {

@@ -3,22 +3,17 @@
 import { escapeLiteral } from 'pg';
 import { meaningOf, QUESTION, RolledBackError, UnknownOutcomeError } from '../database/proof';
 import type { Connection, Source } from '../database/source';
-import { nestedAdapters, ownAdapters, type Statement } from '../database/sql';
+import { nestedAdapters, ownAdapters, Pipelined, type Statement } from '../database/sql';
 import { describe, sqlstate } from '../model/errors';
-import type { Log } from '../telemetry/log';
-import type { HasHealth } from '../telemetry/status';
-import { Heartbeats } from './heartbeats';
-import { Watchdog, type Work } from './patrol';
-import { setup } from './setup';
+import { untraced } from '../telemetry/tracing';
+import { callSetup, type Limits } from './setup';
 import { CrowdedError } from './watch';
+import { type Surroundings, Watchdog, type Work } from './watchdog';
 
 /** The database's encoding cannot represent a text. */
 const UNTRANSLATABLE = ['22P05', '22021'];
 
-/**
- * The time for which a worker waits for a message that another transaction holds. A heartbeat has to fit into it,
- * because that finds a frozen process only while it blocks this one.
- */
+/** The time for which a worker waits for a message that another transaction holds. */
 export const LOCK_WAIT_MS = 3000;
 
 interface CallOptions {
@@ -31,27 +26,21 @@ interface CallOptions {
 }
 
 export class Calls<T> {
-  readonly timeoutMs: number;
   readonly watchdog: Watchdog<T>;
-  readonly heartbeats: Heartbeats<T>;
 
   constructor(
     private readonly source: Source<T>,
-    timeoutMs: number,
-    reporter: Log & HasHealth,
-    signal?: AbortSignal,
+    readonly limits: Limits,
+    surroundings: Surroundings,
   ) {
-    this.timeoutMs = Math.ceil(timeoutMs);
-    // A heartbeat would run inside the transaction that it is meant to observe.
-    const beat = async () => (nestedAdapters.has(source) ? undefined : this.heartbeats.beat());
-    this.watchdog = new Watchdog(source, this.timeoutMs, beat, reporter, signal);
-    this.heartbeats = new Heartbeats(this.watchdog, this.timeoutMs, reporter);
+    this.watchdog = new Watchdog(source, limits, (ticket) => this.hasEnded(ticket), surroundings);
   }
 
   /** If the work has fetched a ticket, this resolves only when the server has confirmed the commit. */
   async transact(work: Work<T>): Promise<void> {
-    const { proof, connection } = await this.watchdog.transact(work);
-    if (!proof.ticket) return;
+    const { proof, connection, sql } = await this.watchdog.transact(work);
+    // On its own connections, the library has seen the tag of the COMMIT.
+    if (!proof.ticket || proof.isWaived || sql instanceof Pipelined) return;
     const answer = await this.askAbout(proof.ticket, connection).catch((error) => {
       throw error instanceof CrowdedError ? error : new UnknownOutcomeError(describe(error));
     });
@@ -61,12 +50,13 @@ export class Calls<T> {
   }
 
   /** Runs a statement in a READ COMMITTED transaction of its own, and returns its value. */
-  async call(statement: Statement, { bind, isImpatient, needsProof }: CallOptions = {}): Promise<string> {
+  async call(
+    statement: Statement,
+    { bind, isImpatient, needsProof = false }: CallOptions = {},
+  ): Promise<string> {
     let value = '';
     await this.transact(async (_, watch) => {
-      const [begin, settings] = setup(watch, this.timeoutMs, 'call', {
-        lockTimeoutMs: isImpatient ? LOCK_WAIT_MS : 0,
-      });
+      const [begin, settings] = callSetup(this.limits, isImpatient ? LOCK_WAIT_MS : 0, needsProof);
       if (bind) await watch.fetch([settings], [begin]);
       const before = bind ? [] : [begin, settings];
       value = await (needsProof ? watch.fetchWithTicket(statement, before) : watch.fetch(statement, before));
@@ -88,6 +78,14 @@ export class Calls<T> {
       if (!next || !UNTRANSLATABLE.includes(sqlstate(error))) throw error;
       return this.callWithContent([next, ...rest], options);
     }
+  }
+
+  /** Asks about a transaction whose commit is late. */
+  private async hasEnded(ticket: string): Promise<boolean> {
+    // The question would run inside that transaction.
+    if (nestedAdapters.has(this.source)) return false;
+    const answer = await untraced(() => this.call([QUESTION, [ticket]])).catch(() => 'in progress');
+    return answer !== 'in progress';
   }
 
   /** Sends no setup, which could fail in the transaction of a test. The question takes no lock. */
