@@ -1,6 +1,6 @@
 //! Runs the framework examples of the libraries' pages as printed, on messages in the format of each preset.
 
-pub(crate) mod spring_boot;
+mod spring_boot;
 
 use std::time::Duration;
 

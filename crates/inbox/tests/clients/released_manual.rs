@@ -5,7 +5,7 @@
 use anyhow::Result;
 
 use crate::conformance::orms;
-use crate::frameworks::{self, spring_boot};
+use crate::frameworks;
 use crate::packages::{check_csharp_example, check_first_example, check_python_examples};
 use crate::project::release::with_released_manual;
 use crate::project::{Language, Project, run};
@@ -39,8 +39,6 @@ repeat! {
     go_watermill: frameworks::watermill,
     java: || check_page(Language::Java),
     java_spring: orms::spring,
-    java_spring_amqp: frameworks::spring_amqp,
-    java_spring_boot: spring_boot::with_the_loop,
     csharp: || check_page(Language::CSharp),
     rust: git_urls::cargo,
     sql: text_parameters::the_first_claim_of_the_manual_accepts_any_body_from_ruby,

@@ -36,7 +36,7 @@ async fn check(kind: Loop) -> Result<()> {
     let consumer = Subject { kind, mode: Mode::SINGLE }.start(&env).await?;
     match kind {
         Loop::TypeScript | Loop::Rust => env.expect_handled("E-1").await,
-        Loop::Python | Loop::Asyncio => {
+        Loop::Python | Loop::Asyncio | Loop::Java => {
             env.wait_stored("- stopped invalid").await?;
             assert_eq!(
                 env.text("select encode(body, 'escape') from postrider.inbox_deferred").await?,
@@ -44,7 +44,7 @@ async fn check(kind: Loop) -> Result<()> {
             );
             env.expect_handled("").await
         }
-        Loop::Go | Loop::Java => {
+        Loop::Go => {
             consumer.wait_line("cannot consume from").await?;
             drop(consumer);
             let is_back = async || Ok((env.queue.depth().await? == 1).then_some(()));

@@ -66,7 +66,7 @@ impl Service {
 }
 
 #[tokio::test]
-pub(crate) async fn with_the_loop() -> Result<()> {
+async fn with_the_loop() -> Result<()> {
     check("Spring Boot").await
 }
 
