@@ -165,7 +165,7 @@ if not exists (select from pg_class where relnamespace = to_regnamespace('postri
     comment on table postrider.inbox_pruning is 'Internal: the consumers that inbox_prune has begun and not finished.';
 end if;
 
--- This table is normally empty; see inbox_heartbeat.
+-- Only the libraries before 0.15.0 use this table; see inbox_heartbeat.
 create table if not exists postrider.inbox_suspect (
     id      uuid primary key default gen_random_uuid(),
     process integer not null,
@@ -577,6 +577,8 @@ comment on function postrider.inbox_cancel_attempt is
 revoke execute on function postrider.inbox_cancel_attempt from public;
 grant execute on function postrider.inbox_cancel_attempt to postrider_consumer;
 
+-- Only the libraries before 0.15.0 call this function. Later ones rely on the server's timeouts.
+--
 -- A process picks a random positive number, for all of its transactions or for each one, and the transaction takes
 -- pg_advisory_xact_lock_shared(1886352244, process). While one of them is slow, the process calls this function every few
 -- seconds on another connection.
@@ -628,11 +630,11 @@ grant execute on function postrider.inbox_heartbeat to postrider_consumer;
 
 -- Drivers that send one statement per round trip call this function with the claim:
 --
---     select postrider.inbox_claim(...) from postrider.inbox_guard(process, 30000);
+--     select postrider.inbox_claim(...) from postrider.inbox_guard(null, 30000);
 --
--- It sets the timeouts and postrider.any_isolation for this transaction, takes the lock by which inbox_heartbeat
--- recognises the process, and declares a cursor that makes a commit fail. The library closes the cursor just before
--- its own commit.
+-- It sets the timeouts and postrider.any_isolation for this transaction, and declares a cursor that makes a commit fail.
+-- The library closes the cursor just before its own commit. Unless `process` is null, the function also takes the lock by
+-- which inbox_heartbeat recognises a process.
 create or replace function postrider.inbox_guard(process integer, timeout_ms integer)
 returns void language plpgsql set search_path = pg_catalog, pg_temp as $$
 begin

@@ -41,7 +41,7 @@ func TestNoFailureOfTheApplicationEscapes(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			var outcome string
-			options := inbox.Options{RetryFor: time.Hour, OnOutcome: func(_ inbox.Delivery, reported string, _ time.Duration) {
+			options := inbox.Options{RetryFor: time.Nanosecond, OnOutcome: func(_ inbox.Delivery, reported string, _ time.Duration) {
 				outcome = reported
 				_ = misbehave()
 			}}
@@ -53,9 +53,9 @@ func TestNoFailureOfTheApplicationEscapes(t *testing.T) {
 				}
 				return working(ctx, work)
 			}
-			processor := must(inbox.NewProcessorIn(inbox.New(t.Name()), database, options))
+			processor := processorIn(t, database, options)
 			must(processor.Process(ctx, numbered("a", 1), func(context.Context, inbox.Delivery, *sql.Tx) error { return misbehave() }))
-			equal(t, outcome, "retry")
+			equal(t, outcome, "stopped")
 		})
 	}
 }
@@ -93,21 +93,19 @@ func recording(pool *sql.DB, statements *[]string) inbox.Database[*sql.Tx] {
 
 func TestInstrumentationSeesNeitherIdlePollsNorPayloads(t *testing.T) {
 	var statements []string
-	options := inbox.Options{Config: quiet, RetryFor: time.Hour}
-	processor := must(inbox.NewProcessorIn(inbox.New("observed"), recording(openSQL(t), &statements), options))
-	equal(t, processor.Check(ctx), nil)
-	statements = nil
-	equal(t, must(processor.RunDue(ctx, nil)), 0)
-	equal(t, len(statements), 0)
-
+	var runs atomic.Int32
+	processor := processorIn(t, recording(openSQL(t), &statements), inbox.Options{Config: quiet})
 	m := numbered("s3cret", 1)
 	m.Body = []byte("s3cret")
-	decline := func(context.Context, inbox.Delivery, *sql.Tx) error { return errors.New("s3cret") }
-	must(processor.Process(ctx, m, decline))
-	makeDue(t, "observed")
-	must(processor.RunDue(ctx, decline))
+	must(processor.Process(ctx, m, func(context.Context, inbox.Delivery, *sql.Tx) error {
+		runs.Add(1)
+		return errors.New("s3cret")
+	}))
+	eventually(t, "a retry", func() bool { return runs.Load() > 1 })
+	processor.Close()
 	all := strings.Join(statements, "\n")
 	contains(t, all, "inbox_defer", "inbox_settle")
+	equal(t, strings.Contains(all, "inbox_take"), false)
 	equal(t, strings.Contains(all, "s3cret") || strings.Contains(all, fmt.Sprintf("%x", m.Body)), false)
 }
 
@@ -115,16 +113,20 @@ func TestASharedTransactionIsRefused(t *testing.T) {
 	shared := must(openSQL(t).Begin())
 	defer func() { equal(t, shared.Rollback(), nil) }()
 	database := func(_ context.Context, work func(*sql.Tx, inbox.SQLTx) error) error { return work(shared, shared) }
-	processor := must(inbox.NewProcessorIn(inbox.New("shared"), database, inbox.Options{Config: quiet, RetryFor: time.Hour}))
-	must(processor.ProcessOnce(ctx, numbered("a", 1), func(context.Context, inbox.Delivery, *sql.Tx) error {
-		contains(t, fmt.Sprint(errorOf(processor.RunDue(ctx, nil))), "one transaction to two calls")
+	var health inbox.Health
+	processor := processorIn(t, database, inbox.Options{Config: quiet, Health: &health})
+	defer processor.Close()
+	must(processor.Process(ctx, numbered("a", 1), func(context.Context, inbox.Delivery, *sql.Tx) error {
+		for end := time.Now().Add(30 * time.Second); health.Status().Ready && time.Now().Before(end); {
+			time.Sleep(20 * time.Millisecond)
+		}
+		contains(t, health.Status().Detail, "one transaction to two calls")
 		return nil
 	}))
 }
 
 func TestAHandlersContextOutlastsItsTransaction(t *testing.T) {
-	processor := must(inbox.New("lasting").NewProcessorWith(inbox.Options{Config: quiet}))
-	defer processor.Close()
+	processor := ownProcessor(t)
 	running, stop := context.WithCancel(ctx)
 	var kept context.Context
 	must(processor.Process(running, numbered("a", 1), func(ctx context.Context, _ inbox.Delivery, _ pgx.Tx) error {
@@ -143,17 +145,14 @@ func TestAHandlersContextOutlastsItsTransaction(t *testing.T) {
 }
 
 func TestStrandedMessagesAreReportedOnce(t *testing.T) {
-	before := must(inbox.New("renamed").NewProcessorWith(inbox.Options{Config: quiet, RetryFor: time.Hour}))
-	defer before.Close()
+	before := ownProcessor(t)
 	must(before.Process(ctx, numbered("a", 1), fail))
-	for _, retryFor := range []time.Duration{0, time.Hour} {
-		var log strings.Builder
-		config := inbox.Config{DatabaseURL: url, Queue: "new", Logger: slog.New(slog.NewTextHandler(&log, nil))}
-		after := must(inbox.New("renamed").NewProcessorWith(inbox.Options{Config: config, RetryFor: retryFor}))
-		must(after.Process(ctx, numbered("b", 1), succeed))
-		contains(t, log.String(), "deferred")
-		equal(t, after.Check(ctx), nil)
-		after.Close()
-		equal(t, strings.Count(log.String(), "WARN"), 1)
-	}
+	var log strings.Builder
+	config := inbox.Config{DatabaseURL: url, Queue: "new", Logger: slog.New(slog.NewTextHandler(&log, nil))}
+	after := processorWith(t, inbox.Options{Config: config})
+	must(after.Process(ctx, numbered("b", 1), succeed))
+	equal(t, after.Check(ctx), nil)
+	after.Close()
+	contains(t, log.String(), "deferred")
+	equal(t, strings.Count(log.String(), "WARN"), 1)
 }

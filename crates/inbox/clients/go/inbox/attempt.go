@@ -82,7 +82,7 @@ func (a *attempt[T]) run(ctx context.Context, jobs []*job, handler HandlerOf[T])
 // withoutHandler classifies an error that is not held against a handler.
 func (a *attempt[T]) withoutHandler(ctx context.Context, err error) result {
 	// The trial claim tells a lock on one message from a locked table or an overloaded server.
-	if isTimeout(err) && !a.watchdog.hasAbandoned() && a.check(ctx, lockWait) == nil {
+	if isTimeout(err) && a.check(ctx, lockWait) == nil {
 		return resultOf(kindContended, errContended)
 	}
 	return beforeHandler(err)
@@ -97,7 +97,7 @@ func (a *attempt[T]) handle(ctx context.Context, jobs []*job, handler HandlerOf[
 		return nil, err
 	}
 	if first.message.Redelivered && !first.noted && first.taken == nil {
-		if a.store.attended.Load() && isWorn(first.message) {
+		if isWorn(first.message) {
 			return []jobResult{{first, result{kind: kindWorn}}}, nil
 		}
 		refusal, err := a.noteStart(ctx, first, c)
@@ -113,11 +113,7 @@ func (a *attempt[T]) handle(ctx context.Context, jobs []*job, handler HandlerOf[
 	err = a.claimAnd(ctx, first, c, r, a.timeout(), takeTurn, func(argument T, t *watch) error {
 		a.reporter.databaseWorks(first)
 		return r.handleAll(t, a.inbox, c.origin, jobs, func(j *job) error {
-			lent, takeBack := lend(argument, t.session)
-			defer takeBack()
-			err := t.runHandler(func(ctx context.Context) error { return a.call(ctx, handler, j.message, lent) })
-			r.failedByItself = err != nil && !t.wasAborted()
-			return err
+			return t.runHandler(func(ctx context.Context) <-chan error { return a.start(ctx, handler, j.message, argument, t.session) })
 		})
 	})
 	switch r.ending(ctx, err) {
@@ -126,7 +122,7 @@ func (a *attempt[T]) handle(ctx context.Context, jobs []*job, handler HandlerOf[
 	case endingHandlerFailed:
 		return a.blame(r), nil
 	case endingCommitFailed:
-		r.failure = &jobResult{first, afterHandler(err, isDisconnection(err))}
+		r.failure = &jobResult{first, a.afterHandler(err, isDisconnection(err))}
 		return a.blame(r), nil
 	case endingBatchFailed:
 		a.split(err)
@@ -171,7 +167,7 @@ func (a *attempt[T]) claimAnd(ctx context.Context, j *job, c claim, r *record, t
 		r.oneCall = !a.ownPool && !a.hasReadOnlyRole.Load() && !readOnly && !takeTurn
 		err := transactAndProve(ctx, a.calls, a.database, func(argument T, t *watch) error {
 			*r = record{oneCall: r.oneCall} // A Database may repeat its transaction.
-			verdict, err := t.fetchWithTicket(a.opening(t, c, timeout, r.oneCall, takeTurn))
+			verdict, err := t.fetchWithTicket(a.opening(c, timeout, r.oneCall, takeTurn))
 			if err = cmp.Or(err, Verdict(verdict).err()); err != nil {
 				return err
 			}
@@ -192,14 +188,11 @@ func (a *attempt[T]) claimAnd(ctx context.Context, j *job, c claim, r *record, t
 }
 
 // opening returns the statements that prepare a transaction for a handler and make its first claim.
-func (a *attempt[T]) opening(t *watch, c claim, timeout time.Duration, oneCall, takeTurn bool) ([]statement, statement) {
+func (a *attempt[T]) opening(c claim, timeout time.Duration, oneCall, takeTurn bool) ([]statement, statement) {
 	if oneCall {
-		query := a.inbox.claimStatement(c, "postrider.inbox_guard")
-		query.arguments = append(query.arguments, t.number)
-		query.text += fmt.Sprintf("($%d::integer, %d)", len(query.arguments), timeout.Milliseconds()) + supportedInbox
-		return nil, query
+		return nil, a.inbox.claimStatement(c, guardCall(timeout, a.idleLimit())+supportedInbox)
 	}
-	steps := setup(t, false, limits{statement: timeout})
+	steps := []statement{{text: "set transaction read write"}, {text: handlerSetup(timeout, a.idleLimit())}}
 	if takeTurn {
 		// This waits for the consumer's other batches that have taken the lock, in any process.
 		lock := fmt.Sprintf("select pg_advisory_xact_lock(1886352245, hashtext('%x'))::text", a.inbox.Consumer)
@@ -236,9 +229,15 @@ func beforeHandler(err error) result {
 }
 
 // afterHandler classifies an error of the handler or the commit.
-func afterHandler(err error, lost bool) result {
+func (c *calls) afterHandler(err error, lost bool) result {
+	if sqlstate(err) == "25P03" { // The server has enforced the time limit, because this process was stalled.
+		err = timeoutError(c.config.HandlerTimeout)
+	}
+	_, timedOut := err.(timeoutError)
 	r := result{kind: kindFailed, err: err, text: describeFailure(err)}
 	switch {
+	case timedOut:
+		r.kind = kindTimeout
 	case lost:
 		r.kind = kindLost
 	// After errEnded, another attempt could repeat what the handler wrote outside the transaction.

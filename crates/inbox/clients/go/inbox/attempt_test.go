@@ -19,7 +19,6 @@ func testRunner[T any](t *testing.T, database transactor[T]) *runner[T] {
 	if err != nil {
 		t.Fatal(err)
 	}
-	t.Cleanup(r.watchdog.close)
 	return r
 }
 
@@ -47,7 +46,8 @@ func testJobs(count int) (jobs []*job) {
 }
 
 func TestWhichFailuresOfABatchCount(t *testing.T) {
-	failures := map[string]error{"ordinary": errors.New("declined"), "poison": ErrPoison, "conflict": &pgconn.PgError{Code: "40P01"}}
+	failures := map[string]error{"ordinary": errors.New("declined"), "poison": ErrPoison, "conflict": &pgconn.PgError{Code: "40P01"},
+		"timeout": &pgconn.PgError{Code: "25P03"}}
 	statements := map[string]string{"open": "select 1", "ended": "rollback", "lost": "select pg_terminate_backend(pg_backend_pid())"}
 	for _, c := range sharedCommits(t).Batches {
 		t.Run(c.Name, func(t *testing.T) {
@@ -99,7 +99,7 @@ func TestAnOpenResultEndsABatch(t *testing.T) {
 	}))
 }
 
-// abortedExamination is a transaction that the watchdog aborts when the library examines it after a failure.
+// abortedExamination is a transaction that the supervisor aborts when the library examines it after a failure.
 type abortedExamination struct{ *sql.Tx }
 
 func (a abortedExamination) ExecContext(ctx context.Context, query string, args ...any) (sql.Result, error) {
@@ -111,18 +111,22 @@ func (a abortedExamination) ExecContext(ctx context.Context, query string, args 
 
 func TestAFailureOutranksALaterDeadline(t *testing.T) {
 	working, declined := testDatabase(t), errors.New("declined")
-	var database Database[*watch] = func(ctx context.Context, work func(*watch, SQLTx) error) error {
-		return working(ctx, func(tx *sql.Tx, _ SQLTx) error { return work(ctx.(*watch), abortedExamination{tx}) })
+	var database Database[*sql.Tx] = func(ctx context.Context, work func(*sql.Tx, SQLTx) error) error {
+		return working(ctx, func(tx *sql.Tx, _ SQLTx) error { return work(tx, abortedExamination{tx}) })
 	}
-	for abortsHandler, expected := range map[bool]result{false: {kind: kindLost, err: declined}, true: {kind: kindOutage, err: errNoAnswer}} {
-		results := testRunner(t, database).attempt.run(t.Context(), testJobs(1), func(_ context.Context, _ Delivery, w *watch) error {
-			if abortsHandler {
-				w.update(w.abort)
-			}
-			return declined
-		})
-		if got := results[0].result; got.kind != expected.kind || got.err != expected.err {
-			t.Errorf("got %+v, want %+v", got, expected)
-		}
+	results := testRunner(t, database).attempt.run(t.Context(), testJobs(1), func(context.Context, Delivery, *sql.Tx) error { return declined })
+	if got := results[0].result; got.kind != kindLost || got.err != declined {
+		t.Errorf("got %+v", got)
+	}
+}
+
+func TestAReadOnlyConnectionIsDiscarded(t *testing.T) {
+	db := stdlib.OpenDB(*testPool(t).config)
+	defer func() { _ = db.Close() }()
+	_, err := db.Exec("set default_transaction_read_only = on")
+	a := testRunner(t, SQL(db)).attempt
+	// The slower setup is only for a role that is read-only on every connection.
+	if err = errors.Join(err, a.check(t.Context(), lockWait)); err != nil || a.hasReadOnlyRole.Load() {
+		t.Errorf("the role counts as read-only, or the error is %v", err)
 	}
 }

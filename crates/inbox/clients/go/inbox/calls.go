@@ -1,11 +1,8 @@
 package inbox
 
 import (
-	"cmp"
 	"context"
 	"fmt"
-	"math"
-	"sync"
 	"time"
 
 	"go.opentelemetry.io/otel/trace"
@@ -14,32 +11,24 @@ import (
 const (
 	// The server ends a short transaction whose client has been silent for this long.
 	shortIdleLimit = 20 * time.Second
-	// How long a worker waits for a message that another transaction holds. A heartbeat has to fit into this time,
-	// because it finds a frozen process only while that blocks this one.
+	// How long a worker waits for a message that another transaction holds.
 	lockWait = 3 * time.Second
 )
 
 // calls runs the library's short transactions, and proves each commit that can lead to an acknowledgement.
 type calls struct {
-	inbox    Inbox
-	config   Options
-	transact func(ctx context.Context, work func(*watch) error) error
-	ownPool  bool
-	watchdog *watchdog
-	warned   sync.Map // The texts that warnOnce has logged.
-}
-
-func (c *calls) warnOnce(text string) {
-	if _, warned := c.warned.LoadOrStore(text, true); !warned {
-		c.config.Logger.Warn(text)
-	}
+	inbox      Inbox
+	config     Options
+	transact   func(ctx context.Context, work func(*watch) error) error
+	ownPool    bool
+	supervisor *supervisor
 }
 
 // transactAndProve runs work in a transaction. If work has fetched a ticket, it returns nil only when the server has
 // confirmed the commit.
 func transactAndProve[T any](ctx context.Context, c *calls, database transactor[T], work func(T, *watch) error) error {
 	var p *proof
-	err := supervise(ctx, c.watchdog, database, func(argument T, t *watch) error {
+	err := supervise(ctx, c.supervisor, database, func(argument T, t *watch) error {
 		t.proof = proof{repeated: p != nil}
 		p = &t.proof
 		return work(argument, t)
@@ -83,36 +72,57 @@ func (c *calls) call(ctx context.Context, options callOptions, query statement) 
 		if options.needsProof {
 			fetch = t.fetchWithTicket
 		}
-		value, err = fetch(setup(t, true, limits{c.timeout(), options.lockLimit, shortIdleLimit}), query)
+		setup := []statement{{text: "set transaction isolation level read committed read write"}, {text: callSetup(c.timeout(), options)}}
+		value, err = fetch(setup, query)
 		return err
 	})
 	return value, err
 }
 
-// limits are the server's timeouts for a transaction. Zero turns one off.
-type limits struct{ statement, lock, idle time.Duration }
+// The settings below override the role's defaults. They are local, so that a pooler can be used.
 
-// setup overrides the role's defaults, locally so that a pooler can be used, and marks the session.
-func setup(t *watch, readCommitted bool, l limits) []statement {
-	mode := "set transaction read write"
-	if readCommitted {
-		mode = "set transaction isolation level read committed read write"
+// callSetup prepares a short transaction. Only one with a ticket may wait for a synchronous standby.
+func callSetup(timeout time.Duration, options callOptions) string {
+	text := fmt.Sprintf("select set_config('statement_timeout', '%d', true), set_config('lock_timeout', '%d', true), "+
+		"set_config('idle_in_transaction_session_timeout', '%d', true)",
+		timeout.Milliseconds(), options.lockLimit.Milliseconds(), shortIdleLimit.Milliseconds())
+	if !options.needsProof {
+		text += ", set_config('synchronous_commit', 'local', true)"
 	}
-	settings := fmt.Sprintf(`select set_config('statement_timeout', '%d', true),
-		set_config('lock_timeout', '%d', true), set_config('idle_in_transaction_session_timeout', '%d', true),
-		pg_advisory_xact_lock_shared(1886352244, $1::integer)::text`,
-		l.statement.Milliseconds(), l.lock.Milliseconds(), l.idle.Milliseconds())
-	return []statement{{text: mode}, {settings, []any{t.number}}}
+	return text
+}
+
+func handlerSetup(timeout, idle time.Duration) string {
+	return fmt.Sprintf("select set_config('statement_timeout', '%d', true), set_config('lock_timeout', '0', true), %s",
+		timeout.Milliseconds(), serverLimits(idle))
+}
+
+// guardCall is a FROM clause that replaces handlerSetup and the guard.
+func guardCall(timeout, idle time.Duration) string {
+	return fmt.Sprintf("(select %s from postrider.inbox_guard(null, %d)) as guard", serverLimits(idle), timeout.Milliseconds())
+}
+
+// serverLimits make the server release the locks of a process that has frozen, vanished or closed its socket. Other
+// systems than Linux refuse or log the last two settings.
+func serverLimits(idle time.Duration) string {
+	return fmt.Sprintf("set_config('idle_in_transaction_session_timeout', '%[1]d', true), "+
+		"case when version() ~ 'linux' then concat(set_config('tcp_user_timeout', '%[1]d', true), "+
+		"set_config('client_connection_check_interval', '1000', true)) end", idle.Milliseconds())
 }
 
 // timeout returns the time limit of a statement, as PostgreSQL can represent it.
 func (c *calls) timeout() time.Duration {
-	return min(c.config.StatementTimeout.Truncate(time.Millisecond), math.MaxInt32*time.Millisecond)
+	return min(max(c.config.StatementTimeout.Truncate(time.Millisecond), time.Millisecond), longestTimeout)
 }
 
-// deadline returns how long the library waits for a server that shows no sign of life.
+// idleLimit returns the server's limit for a handler, which lets the library's own come first.
+func (c *calls) idleLimit() time.Duration {
+	return c.config.HandlerTimeout + 2*time.Second
+}
+
+// deadline returns how long the library waits for the answer to a statement.
 func (c *calls) deadline() time.Duration {
-	return cmp.Or(c.timeout(), defaultStatementTimeout) + grace
+	return c.timeout() + grace
 }
 
 // untraced returns a context whose span is not sampled, so that an instrumented driver records no spans under it.

@@ -116,7 +116,7 @@ func TestAFaultOfTheCleanupKeepsTheHandlersError(t *testing.T) {
 			config.Tracer = f
 			db := stdlib.OpenDB(*config)
 			defer func() { _ = db.Close() }()
-			processor := processorIn(t, inbox.SQL(db), retrying)
+			processor := processorIn(t, inbox.SQL(db), storing)
 			verdict := must(processor.Process(ctx, numbered("a", 1), func(context.Context, inbox.Delivery, *sql.Tx) error {
 				calls++
 				f.armed.Store(true)

@@ -20,24 +20,54 @@ import (
 	"postrider/inbox"
 )
 
-var retrying = inbox.Options{Config: quiet, RetryFor: time.Hour}
+// With these options, a message stops at its first failure, so that no retry interferes with a test.
+var storing = inbox.Options{Config: quiet, RetryFor: time.Nanosecond}
 
 func doNothing[T any](context.Context, inbox.Delivery, T) error { return nil }
 
 func decline[T any](context.Context, inbox.Delivery, T) error { return errors.New("declined") }
 
-// processorIn returns a processor whose consumer is named after the test.
-func processorIn[T any](t *testing.T, database inbox.Database[T], options inbox.Options) *inbox.ProcessorOf[T] {
-	processor := must(inbox.NewProcessorIn(inbox.New(t.Name()), database, options))
-	t.Cleanup(processor.Close)
-	return processor
+// testProcessor lets each message id have a handler of its own, which its retries also use.
+type testProcessor[T any] struct {
+	*inbox.ProcessorOf[T]
+	handlers sync.Map
 }
 
-// ownProcessor is like processorIn, with the library's own connections.
-func ownProcessor(t *testing.T) *inbox.ProcessorOf[pgx.Tx] {
-	processor := must(inbox.New(t.Name()).NewProcessorWith(retrying))
-	t.Cleanup(processor.Close)
-	return processor
+func (p *testProcessor[T]) handle(ctx context.Context, m inbox.Delivery, tx T) error {
+	handler, _ := p.handlers.Load(m.ID)
+	return handler.(inbox.HandlerOf[T])(ctx, m, tx)
+}
+
+func (p *testProcessor[T]) Process(ctx context.Context, m inbox.Delivery, handler inbox.HandlerOf[T]) (inbox.Verdict, error) {
+	p.handlers.Store(m.ID, handler)
+	return p.ProcessorOf.Process(ctx, m)
+}
+
+// processorIn returns a processor whose consumer is named after the test.
+func processorIn[T any](t *testing.T, database inbox.Database[T], options inbox.Options) *testProcessor[T] {
+	p := new(testProcessor[T])
+	p.ProcessorOf = must(inbox.NewProcessorIn(inbox.New(t.Name()), database, p.handle, options))
+	t.Cleanup(p.Close)
+	return p
+}
+
+// processorWith is like processorIn, with the library's own connections.
+func processorWith(t *testing.T, options inbox.Options) *testProcessor[pgx.Tx] {
+	p := new(testProcessor[pgx.Tx])
+	p.ProcessorOf = must(inbox.New(t.Name()).NewProcessorWith(p.handle, options))
+	t.Cleanup(p.Close)
+	return p
+}
+
+func ownProcessor(t *testing.T) *testProcessor[pgx.Tx] { return processorWith(t, storing) }
+
+func eventually(t *testing.T, what string, reached func() bool) {
+	t.Helper()
+	for end := time.Now().Add(time.Minute); !reached(); time.Sleep(20 * time.Millisecond) {
+		if time.Now().After(end) {
+			t.Fatal("timed out waiting for " + what)
+		}
+	}
 }
 
 func storedErrors(t *testing.T) string {
@@ -144,7 +174,7 @@ func TestASpoiledCommitIsNoticed(t *testing.T) {
 
 func checkSpoiledCommits[T any](t *testing.T, database inbox.Database[T]) {
 	forEachSpoiler(t, "handling", func(t *testing.T, statements []string) {
-		processor := processorIn(t, beforeCommit(t, database, "inbox_claim", spoil(statements...)), retrying)
+		processor := processorIn(t, beforeCommit(t, database, "inbox_claim", spoil(statements...)), storing)
 		if verdict := must(processor.Process(ctx, numbered("a", 1), doNothing)); verdict != inbox.Deferred {
 			t.Fatalf("the verdict is %s, and the inbox has completed %q", verdict, completed(t))
 		}
@@ -153,7 +183,7 @@ func checkSpoiledCommits[T any](t *testing.T, database inbox.Database[T]) {
 		equal(t, completed(t), "b1")
 	})
 	forEachSpoiler(t, "deferring", func(t *testing.T, statements []string) {
-		processor := processorIn(t, beforeCommit(t, database, "inbox_defer", spoil(statements...)), retrying)
+		processor := processorIn(t, beforeCommit(t, database, "inbox_defer", spoil(statements...)), storing)
 		equal(t, must(processor.Process(ctx, numbered("a", 1), decline)), inbox.Deferred)
 		contains(t, storedErrors(t), "declined")
 	})
@@ -168,7 +198,7 @@ func TestTheNextClaimDecidesIfTheQuestionFails(t *testing.T) {
 				}
 				return query
 			})
-			processor, runs := processorIn(t, beforeCommit(t, database, "inbox_claim", spoil(spoiler)), retrying), 0
+			processor, runs := processorIn(t, beforeCommit(t, database, "inbox_claim", spoil(spoiler)), storing), 0
 			verdict := must(processor.Process(ctx, numbered("a", 1), func(context.Context, inbox.Delivery, *sql.Tx) error {
 				runs++
 				return nil
@@ -185,7 +215,7 @@ func TestAShutdownDoesNotCancelTheQuestion(t *testing.T) {
 	forEachAdapter(t, func(t *testing.T, database inbox.Database[*sql.Tx]) {
 		running, stop := context.WithCancel(ctx)
 		defer stop()
-		processor := processorIn(t, beforeCommit(t, database, "inbox_claim", func(inbox.SQLTx) { stop() }), retrying)
+		processor := processorIn(t, beforeCommit(t, database, "inbox_claim", func(inbox.SQLTx) { stop() }), storing)
 		equal(t, must(processor.Process(running, numbered("a", 1), doNothing)), inbox.Process)
 	})
 }
@@ -193,7 +223,7 @@ func TestAShutdownDoesNotCancelTheQuestion(t *testing.T) {
 func TestADatabaseWorksInTheTransactionOfATest(t *testing.T) {
 	outer := must(openSQL(t).Begin())
 	defer func() { equal(t, outer.Rollback(), nil) }()
-	var mutex sync.Mutex // Keeps the savepoint of a heartbeat apart.
+	var mutex sync.Mutex // Keeps the savepoint of the search for retries apart.
 	processor := processorIn(t, func(_ context.Context, work func(*sql.Tx, inbox.SQLTx) error) error {
 		mutex.Lock()
 		defer mutex.Unlock()
@@ -203,7 +233,7 @@ func TestADatabaseWorksInTheTransactionOfATest(t *testing.T) {
 			return err
 		}
 		return errorOf(outer.Exec("release nested"))
-	}, retrying)
+	}, storing)
 	defer processor.Close()
 	equal(t, must(processor.Process(ctx, numbered("a", 1), doNothing)), inbox.Process)
 	equal(t, must(processor.Process(ctx, numbered("b", 1), decline)), inbox.Deferred)
@@ -218,19 +248,20 @@ func TestAFaultyDatabaseCausesNoAcknowledgement(t *testing.T) {
 		processor := processorIn(t, func(ctx context.Context, run work) error {
 			_ = database(ctx, run)
 			return nil
-		}, retrying)
+		}, storing)
 		equal(t, must(processor.Process(ctx, numbered("a", 1), decline)), inbox.Deferred)
 		contains(t, storedErrors(t), "declined")
 	})
 	t.Run("it skips the work", func(t *testing.T) {
-		processor := processorIn(t, func(context.Context, work) error { return nil }, retrying)
-		contains(t, fmt.Sprint(errorOf(processor.ProcessOnce(ctx, numbered("a", 1), doNothing))), "without running its work")
+		skip := func(context.Context, work) error { return nil }
+		_, err := inbox.ProcessOnceIn(ctx, inbox.New(t.Name()), skip, numbered("a", 1), doNothing, storing)
+		contains(t, fmt.Sprint(err), "without running its work")
 	})
 	t.Run("it repeats the work in one transaction", func(t *testing.T) {
 		spoiled := beforeCommit(t, database, "inbox_claim", spoil("rollback"))
 		processor := processorIn(t, func(ctx context.Context, run work) error {
 			return spoiled(ctx, func(argument *sql.Tx, tx inbox.SQLTx) error { return errors.Join(run(argument, tx), run(argument, tx)) })
-		}, retrying)
+		}, storing)
 		must(processor.Process(ctx, numbered("a", 1), doNothing))
 		equal(t, completed(t), "a1")
 	})
@@ -239,7 +270,7 @@ func TestAFaultyDatabaseCausesNoAcknowledgement(t *testing.T) {
 		processor := processorIn(t, func(ctx context.Context, run work) error {
 			_ = spoiled(ctx, run)
 			return spoiled(ctx, run)
-		}, retrying)
+		}, storing)
 		equal(t, must(processor.Process(ctx, numbered("a", 1), doNothing)), inbox.Process)
 		equal(t, completed(t), "a1")
 	})

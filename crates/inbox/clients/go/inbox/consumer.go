@@ -3,6 +3,7 @@ package inbox
 import (
 	"context"
 	"fmt"
+	"sync"
 
 	"github.com/jackc/pgx/v5"
 	amqp "github.com/rabbitmq/amqp091-go"
@@ -24,7 +25,7 @@ func (i Inbox) ConsumeWith(ctx context.Context, handler HandlerOf[pgx.Tx], optio
 	if err != nil {
 		return err
 	}
-	defer connections.closeForGood()
+	defer connections.close()
 	return consume(ctx, i, connections, handler, options)
 }
 
@@ -42,24 +43,14 @@ func consume[T any](ctx context.Context, inbox Inbox, database transactor[T], ha
 	if err != nil {
 		return err
 	}
-	r.deferrals.attended.Store(true)
 	c := &consumer[T]{runner: r, handler: handler, brokers: brokers, sources: newSources(config)}
 	r.reporter.reportConnected()
 	r.reporter.logReconnections()
 	r.reporter.problems.set(c, ReasonStarting, "")
-	defer r.watchdog.close()
-	tasks := []<-chan struct{}{
-		background(func() { c.keepSubscribed(ctx) }),
-		background(func() { r.retries.poll(ctx, handler) }),
-	}
+	deliveries := background(func() { c.keepSubscribed(ctx) })
+	retries := background(func() { r.retries.poll(ctx, handler) })
 	<-ctx.Done()
-	r.reporter.problems.set(r, ReasonStopped, "")
-	for _, ended := range tasks {
-		select {
-		case <-ended:
-		case <-r.watchdog.whenStuck():
-		}
-	}
+	r.awaitShutdown(deliveries, retries)
 	return nil
 }
 
@@ -68,11 +59,18 @@ type consumer[T any] struct {
 	handler HandlerOf[T]
 	brokers *brokers
 	sources []source
+	warned  sync.Map // The texts that warnOnce has logged.
+}
+
+func (c *consumer[T]) warnOnce(text string) {
+	if _, warned := c.warned.LoadOrStore(text, true); !warned {
+		c.config.Logger.Warn(text)
+	}
 }
 
 // prepare returns an error unless the database is ready for the queue's messages.
 func (c *consumer[T]) prepare(ctx context.Context) error {
-	if c.watchdog.isInTrouble() {
+	if c.supervisor.isInTrouble() {
 		return fmt.Errorf("the database has not answered in time, so %w", errResigned)
 	}
 	if err := c.attempt.check(ctx, c.timeout()); err != nil {

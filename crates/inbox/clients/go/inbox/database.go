@@ -101,19 +101,8 @@ type session interface {
 	finish(ctx context.Context, text string) error
 	// isBusy reports whether a result or a COPY is still open. Call it only after a statement has failed.
 	isBusy(ctx context.Context) bool
-	// look returns the signs of life since the previous call. The watchdog calls it while the session is in use.
-	// During a handler, it passes how often the contexts of the transaction have been used.
-	look(handlerUses *int64) signs
 	// identity is equal for sessions that would send their statements over the same connection.
 	identity() any
-}
-
-// signs is what a driver shows of its connection.
-type signs struct {
-	waiting  waiting
-	answered bool
-	sent     bool
-	traffic  bool // Bytes that move during a statement would be seen.
 }
 
 // transactor is a Database for either kind of driver. It returns nil only if the last call of work has.
@@ -122,14 +111,23 @@ type transactor[T any] interface {
 }
 
 func (d Database[T]) transact(t *watch, work func(T, session) error) error {
-	workErr := errNoWork
-	err := protect("the Database function", func() error {
-		return d(t, func(argument T, tx SQLTx) error {
-			workErr = errNoWork // The function may recover from a panic.
-			workErr = work(argument, &sqlSession{tx: tx, inner: unwrap(tx)})
-			return workErr
-		})
-	})
+	workErr, timedOut := errNoWork, make(chan struct{})
+	run := func(argument T, tx SQLTx) error {
+		if isClosed(timedOut) {
+			return errRollback // The function repeats its transaction, but nobody waits for that any more.
+		}
+		workErr = errNoWork // The function may recover from a panic.
+		if workErr = work(argument, &sqlSession{tx: tx, inner: unwrap(tx)}); t.hasTimedOut() {
+			close(timedOut)
+		}
+		return workErr
+	}
+	var err error
+	select {
+	case err = <-startProtected("the Database function", func() error { return d(t, run) }, func(error) {}):
+	case <-timedOut: // The rollback can wait for a statement of the handler that has another context.
+		return errRollback
+	}
 	if err != nil && !errors.Is(err, pgx.ErrTxCommitRollback) {
 		return err
 	}
@@ -140,11 +138,8 @@ func (d Database[T]) transact(t *watch, work func(T, session) error) error {
 }
 
 type sqlSession struct {
-	tx     SQLTx
-	inner  *sql.Tx         // Nil if tx hides it.
-	probed <-chan struct{} // Closed when the latest probe has found the connection free.
-	uses   int64           // Before that probe.
-	used   bool            // A statement has probably begun between the last two probes.
+	tx    SQLTx
+	inner *sql.Tx // Nil if tx hides it.
 }
 
 // unwrap finds the transaction inside a wrapper that embeds it, such as GORM's for prepared statements.
@@ -165,24 +160,6 @@ func (s *sqlSession) identity() any {
 		return s
 	}
 	return s.inner
-}
-
-// look probes the lock that database/sql holds during each call of the driver. The probe waits for that lock, and is
-// then refused for the name of its argument, so it never reaches the driver.
-//
-// database/sql hides the answers, but uses the context of each statement. If the lock is free after such a use, the
-// statement has been answered.
-func (s *sqlSession) look(handlerUses *int64) signs {
-	if s.inner == nil || handlerUses == nil {
-		return signs{waiting: waitingUnknown}
-	}
-	if s.probed != nil && !isClosed(s.probed) {
-		return signs{waiting: waitingYes}
-	}
-	answered := s.used
-	s.used, s.uses = s.probed != nil && *handlerUses != s.uses, *handlerUses
-	s.probed = background(func() { _, _ = s.inner.Exec("", sql.Named("?", nil)) })
-	return signs{waiting: waitingNo, answered: answered}
 }
 
 // isBusy recognizes only pgx. That driver reports a busy connection like a broken one, except when it is asked to

@@ -61,8 +61,8 @@ type subject struct {
 	*proxy
 	pool    *sql.DB
 	health  inbox.Health
-	process func(handler func(execute) error)
-	given   []context.Context // To each call of a handler.
+	process func(handler func(execute) error) inbox.Verdict
+	given   atomic.Pointer[context.Context] // To the last call of a handler. Its statements ignore that context.
 }
 
 // plainDatabase hides the connection from the library, as an ORM does.
@@ -80,37 +80,40 @@ func plainDatabase(pool *sql.DB) inbox.Database[*sql.Tx] {
 	}
 }
 
-// newSubject allows one attempt at a message without an aggregate, so that process fails if an outage is counted as one.
-func newSubject(t *testing.T, driver string) *subject {
+// newSubject allows one attempt, so that a message is deferred if an outage is counted as a failure.
+func newSubject(t *testing.T, driver string, limit time.Duration) *subject {
 	s := &subject{proxy: startProxy(t)}
-	options, in := inbox.Options{Config: quiet, Health: &s.health}, inbox.New(t.Name())
+	options := storing
 	options.DatabaseURL, options.StatementTimeout, options.Attempts = s.url, 2*time.Second, 1
+	options.Health, options.HandlerTimeout = &s.health, limit
+	limited, cancel := context.WithTimeout(ctx, 100*time.Second)
+	t.Cleanup(cancel)
+	count := 0
+	next := func() inbox.Delivery {
+		count++
+		return inbox.Delivery{ID: fmt.Sprint(count)}
+	}
+	if driver == "pgx" {
+		processor := processorWith(t, options)
+		s.process = func(handler func(execute) error) inbox.Verdict {
+			return must(processor.Process(limited, next(), func(given context.Context, _ inbox.Delivery, tx pgx.Tx) error {
+				s.given.Store(&given)
+				return handler(func(query string) error { return errorOf(tx.Exec(ctx, query)) })
+			}))
+		}
+		return s
+	}
 	s.pool = must(sql.Open("pgx", s.url))
 	database := inbox.SQL(s.pool)
 	if driver == "orm" {
 		database = plainDatabase(s.pool)
 	}
-	own, supplied := must(in.NewProcessorWith(options)), must(inbox.NewProcessorIn(in, database, options))
-	limited, cancel := context.WithTimeout(ctx, 100*time.Second)
-	t.Cleanup(cancel)
-	s.process = func(handler func(execute) error) {
-		m := inbox.Delivery{ID: fmt.Sprint(len(s.given))}
-		var err error
-		if driver == "pgx" {
-			_, err = own.Process(limited, m, func(given context.Context, _ inbox.Delivery, tx pgx.Tx) error {
-				s.given = append(s.given, given)
-				return handler(func(query string) error { return errorOf(tx.Exec(ctx, query)) })
-			})
-		} else {
-			_, err = supplied.Process(limited, m, func(given context.Context, _ inbox.Delivery, tx *sql.Tx) error {
-				s.given = append(s.given, given)
-				if driver != "orm" {
-					given = ctx // Only an ORM's handler has to pass its context on.
-				}
-				return handler(func(query string) error { return errorOf(tx.ExecContext(given, query)) })
-			})
-		}
-		equal(t, err, nil)
+	processor := processorIn(t, database, options)
+	s.process = func(handler func(execute) error) inbox.Verdict {
+		return must(processor.Process(limited, next(), func(given context.Context, _ inbox.Delivery, tx *sql.Tx) error {
+			s.given.Store(&given)
+			return handler(func(query string) error { return errorOf(tx.ExecContext(ctx, query)) })
+		}))
 	}
 	return s
 }
@@ -119,36 +122,40 @@ func newSubject(t *testing.T, driver string) *subject {
 func TestDeadlines(t *testing.T) {
 	var running sync.WaitGroup
 	defer running.Wait()
-	start := func(name, drivers string, check func(*testing.T, *subject)) {
+	startWithLimit := func(name, drivers string, limit time.Duration, check func(*testing.T, *subject)) {
 		for driver := range strings.FieldsSeq(drivers) {
 			running.Go(func() {
-				t.Run(name+"/"+driver, func(t *testing.T) { check(t, newSubject(t, driver)) })
+				t.Run(name+"/"+driver, func(t *testing.T) { check(t, newSubject(t, driver, limit)) })
 			})
 		}
 	}
-	for name, afterCut := range map[string]func(execute) error{
-		"a cut in a statement":    func(run execute) error { return run("select 1") },
-		"a cut before the commit": func(execute) error { return nil },
-	} {
-		start(name, "pgx sql orm", func(t *testing.T, s *subject) {
-			s.process(func(execute) error { return nil })
-			runs := 0
-			s.process(func(run execute) error {
-				if runs++; runs > 1 {
-					return nil
-				}
-				s.cuts.Add(1)
-				return afterCut(run)
-			})
-			equal(t, runs, 2)
-			equal(t, s.given[0].Err(), nil) // A task of the earlier handler keeps running.
+	start := func(name, drivers string, check func(*testing.T, *subject)) { startWithLimit(name, drivers, 0, check) }
+	startWithLimit("a hung call", "pgx sql orm", 2*time.Second, checkHungCall)
+	startWithLimit("many stuck calls", "pgx orm", 500*time.Millisecond, checkStuckCalls)
+	startWithLimit("a cut in a statement", "pgx sql orm", 2*time.Second, func(t *testing.T, s *subject) {
+		s.process(func(run execute) error {
+			if s.cuts.CompareAndSwap(0, 1) {
+				return run("select 1")
+			}
+			return nil
 		})
-	}
-	start("a slow statement", "pgx orm", func(t *testing.T, s *subject) { checkUninterrupted(t, s, slowStatement) })
-	start("a pool without room for heartbeats", "sql", func(t *testing.T, s *subject) {
-		s.pool.SetMaxOpenConns(1)
-		checkUninterrupted(t, s, slowStatement)
+		// An idle connection that the cut has hit too shows an outage, which excuses the attempt.
+		equal(t, strings.Contains(storedErrors(t), "HandlerTimeout"), completed(t) == "")
 	})
+	startWithLimit("a cut before the commit", "pgx sql orm", 2*time.Second, func(t *testing.T, s *subject) {
+		s.process(func(execute) error { return nil })
+		earlier, runs := *s.given.Load(), 0
+		verdict := s.process(func(execute) error {
+			if runs++; runs == 1 {
+				s.cuts.Add(1)
+			}
+			return nil
+		})
+		equal(t, verdict, inbox.Process)
+		equal(t, runs, 2)
+		equal(t, earlier.Err(), nil) // A task of the earlier handler keeps running.
+	})
+	start("a slow statement", "pgx orm", func(t *testing.T, s *subject) { checkUninterrupted(t, s, slowStatement) })
 	start("a slow handler", "pgx orm", func(t *testing.T, s *subject) {
 		checkUninterrupted(t, s, func(execute) error {
 			time.Sleep(10 * time.Second)
@@ -158,11 +165,10 @@ func TestDeadlines(t *testing.T) {
 	start("a slow commit", "pgx orm", func(t *testing.T, s *subject) {
 		checkUninterrupted(t, s, func(run execute) error { return run(slowCommit(10)) })
 	})
-	start("a slow commit without room for heartbeats", "sql", func(t *testing.T, s *subject) {
+	start("a slow commit without room for the question", "sql", func(t *testing.T, s *subject) {
 		s.pool.SetMaxOpenConns(1)
 		checkUninterrupted(t, s, func(run execute) error { return run(slowCommit(10)) })
 	})
-	start("short statements on the only connection", "orm", checkCrowded)
 	start("a message that another process holds", "pgx", checkContended)
 	start("dead idle connections", "orm", func(t *testing.T, s *subject) {
 		var idle [15]*sql.Conn // One deadline for each would exceed the time limit.
@@ -176,64 +182,55 @@ func TestDeadlines(t *testing.T) {
 		s.cuts.Add(1)
 		checkUninterrupted(t, s, func(execute) error { return nil })
 	})
-	start("a wait that cannot be ended", "orm", func(t *testing.T, s *subject) {
-		s.process(func(run execute) error {
-			if s.cuts.CompareAndSwap(0, 1) && run("select 1") != nil {
-				for end := time.Now().Add(time.Minute); s.health.Status().Reason != inbox.ReasonDatabase; time.Sleep(50 * time.Millisecond) {
-					if time.Now().After(end) {
-						t.Error("the processor stays ready")
-						break
-					}
-				}
-			}
-			return nil
-		})
-	})
 }
 
-// checkCrowded lets a poll for retries wait beyond its deadline while a handler's statements are answered.
-func checkCrowded(t *testing.T, s *subject) {
-	s.pool.SetMaxOpenConns(1)
-	options := inbox.Options{Config: quiet, RetryFor: time.Hour, Health: &s.health}
-	options.StatementTimeout = 2 * time.Second
-	processor := must(inbox.NewProcessorIn(inbox.New(t.Name()), plainDatabase(s.pool), options))
-	verdict, err := processor.Process(ctx, numbered("a", 1), func(given context.Context, _ inbox.Delivery, tx *sql.Tx) error {
-		polled := make(chan error, 1)
-		go func() { polled <- errorOf(processor.RunDue(ctx, nil)) }()
-		for ; len(polled) == 0; time.Sleep(100 * time.Millisecond) {
-			must(tx.ExecContext(given, "select 1"))
-		}
-		equal(t, <-polled, nil)
-		equal(t, s.health.Status(), inbox.Status{Ready: true})
+func checkHungCall(t *testing.T, s *subject) {
+	release, late := make(chan struct{}), make(chan error)
+	verdict := s.process(func(run execute) error {
+		<-release
+		late <- run("select 1")
 		return nil
 	})
-	equal(t, err, nil)
-	equal(t, verdict, inbox.Process)
+	equal(t, verdict, inbox.Deferred)
+	equal(t, (*s.given.Load()).Err(), context.DeadlineExceeded)
+	equal(t, storedErrors(t), "the handler has not returned within 2 s: raise HandlerTimeout if it needs longer")
+	equal(t, s.process(func(execute) error { return nil }), inbox.Process)
+	close(release)
+	equal(t, <-late != nil, true)
+	equal(t, completed(t), "2")
+}
+
+func checkStuckCalls(t *testing.T, s *subject) {
+	release := make(chan struct{})
+	for range 9 {
+		equal(t, s.health.Status().Reason, "")
+		s.process(func(execute) error {
+			<-release
+			return nil
+		})
+	}
+	eventually(t, "the status", func() bool { return s.health.Status().Reason == inbox.ReasonStuck })
+	close(release)
+	eventually(t, "readiness", func() bool { return s.health.Status().Ready })
 }
 
 func checkContended(t *testing.T, s *subject) {
 	in, holder := inbox.New(t.Name()), must(connect(t).Begin(ctx))
-	must(in.Claim(ctx, holder, numbered("a", 1).Message))
-	options := inbox.Options{Config: quiet, RetryFor: time.Hour, Health: &s.health}
-	options.StatementTimeout = 2 * time.Second
-	processor := must(in.NewProcessorWith(options))
-	defer processor.Close()
-	limited, cancel := context.WithTimeout(ctx, time.Minute)
-	defer cancel()
-	equal(t, must(processor.Process(limited, numbered("a", 1), succeed)), inbox.Deferred)
+	m := inbox.Delivery{ID: "1"}
+	must(in.Claim(ctx, holder, m.Message))
+	equal(t, s.process(func(execute) error { return nil }), inbox.Deferred)
 	equal(t, s.health.Status(), inbox.Status{Ready: true})
 }
 
 func TestATerminatedSessionLeavesNoGoroutine(t *testing.T) {
-	processor := must(inbox.New("terminated").NewProcessorWith(inbox.Options{Config: quiet}))
-	defer processor.Close()
+	processor := ownProcessor(t)
 	running, stop := context.WithCancel(ctx)
 	defer stop()
 	const rounds = 20
 	admin, before := connect(t), runtime.NumGoroutine()
 	for i := range rounds {
 		var pid uint32
-		must(processor.ProcessOnce(running, numbered("a", i+1), func(_ context.Context, _ inbox.Delivery, tx pgx.Tx) error {
+		must(processor.Process(running, numbered("a", i+1), func(_ context.Context, _ inbox.Delivery, tx pgx.Tx) error {
 			pid = tx.Conn().PgConn().PID()
 			return nil
 		}))
@@ -241,13 +238,8 @@ func TestATerminatedSessionLeavesNoGoroutine(t *testing.T) {
 		for must(admin.Exec(ctx, "select from pg_stat_activity where pid = $1", pid)).RowsAffected() > 0 {
 			time.Sleep(time.Millisecond)
 		}
-		equal(t, processor.Check(running) != nil, true)
 	}
-	for end := time.Now().Add(30 * time.Second); runtime.NumGoroutine() > before+rounds/2; time.Sleep(50 * time.Millisecond) {
-		if time.Now().After(end) {
-			t.Fatalf("there are %d goroutines instead of %d", runtime.NumGoroutine(), before)
-		}
-	}
+	eventually(t, "the goroutines to end", func() bool { return runtime.NumGoroutine() <= before+rounds/2 })
 }
 
 func slowStatement(run execute) error {
@@ -260,7 +252,7 @@ func slowCommit(seconds int) string {
 }
 
 func TestAShutdownDoesNotCancelACommit(t *testing.T) {
-	processor := must(inbox.NewProcessorIn(inbox.New("committing"), inbox.SQL(openSQL(t)), inbox.Options{Config: quiet}))
+	processor := processorIn(t, inbox.SQL(openSQL(t)), storing)
 	running, stop := context.WithCancel(ctx)
 	observer, result := connect(t), make(chan error, 1)
 	go func() {
@@ -278,20 +270,10 @@ func TestAShutdownDoesNotCancelACommit(t *testing.T) {
 
 func checkUninterrupted(t *testing.T, s *subject, handler func(execute) error) {
 	runs := 0
-	s.process(func(run execute) error {
+	verdict := s.process(func(run execute) error {
 		runs++
 		return handler(run)
 	})
+	equal(t, verdict, inbox.Process)
 	equal(t, runs, 1)
-}
-
-func TestAReadOnlyConnectionIsDiscarded(t *testing.T) {
-	pool := openSQL(t)
-	must(pool.Exec("set default_transaction_read_only = on"))
-	var statements []string
-	processor := must(inbox.NewProcessorIn(inbox.New("standby"), recording(pool, &statements), inbox.Options{Config: quiet}))
-	equal(t, processor.Check(ctx), nil)
-	statements = nil
-	equal(t, processor.Check(ctx), nil)
-	equal(t, len(statements), 2) // BEGIN and the claim, without the slower setup for a read-only role.
 }

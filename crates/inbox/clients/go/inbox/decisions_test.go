@@ -94,7 +94,7 @@ func observe(t *testing.T, c decision, mode string) (seen observation) {
 	if (status.Reason == ReasonDatabase) != (connected == 0) {
 		t.Errorf("the gauge is %d with the status %+v", connected, status)
 	}
-	names := map[action]string{actionWait: "wait", actionStore: "store", actionReject: "reject", actionAcknowledge: "acknowledge"}
+	names := map[action]string{actionWait: "wait", actionStore: "store", actionAcknowledge: "acknowledge"}
 	seen.Step, seen.Reason, seen.PauseMs = names[j.step.action], j.step.reason, j.step.pause.Milliseconds()
 	seen.Alone, seen.Status = j.alone(), status.Reason
 	slices.Sort(seen.Metrics)

@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"log/slog"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -44,121 +45,101 @@ func makeDue(t *testing.T, consumer string) {
 }
 
 func TestAProcessorKeepsAnAggregateInOrder(t *testing.T) {
-	t.Run("pgx", func(t *testing.T) {
-		checkOrder(t, func(in inbox.Inbox, options inbox.Options) *inbox.ProcessorOf[pgx.Tx] {
-			return must(in.NewProcessorWith(options))
-		})
-	})
+	t.Run("pgx", func(t *testing.T) { checkOrder(t, inbox.Inbox.NewProcessorWith) })
 	t.Run("database/sql", func(t *testing.T) {
-		checkOrder(t, func(in inbox.Inbox, options inbox.Options) *inbox.ProcessorOf[*sql.Tx] {
-			return must(inbox.NewProcessorIn(in, inbox.SQL(openSQL(t)), options))
+		checkOrder(t, func(in inbox.Inbox, handler inbox.HandlerOf[*sql.Tx], options inbox.Options) (*inbox.ProcessorOf[*sql.Tx], error) {
+			return inbox.NewProcessorIn(in, inbox.SQL(openSQL(t)), handler, options)
 		})
 	})
 }
 
-func checkOrder[T any](t *testing.T, open func(inbox.Inbox, inbox.Options) *inbox.ProcessorOf[T]) {
-	var outcomes, seen []string
-	record := func(m inbox.Delivery, outcome string, _ time.Duration) { outcomes = append(outcomes, m.ID+" "+outcome) }
-	options := inbox.Options{Config: quiet, RetryFor: time.Hour, OnOutcome: record}
-	processor := open(inbox.Inbox{Consumer: t.Name(), CheckSequence: true}, options)
-	defer processor.Close()
-	down := true
+func checkOrder[T any](t *testing.T, open func(inbox.Inbox, inbox.HandlerOf[T], inbox.Options) (*inbox.ProcessorOf[T], error)) {
+	var up atomic.Bool
+	seen, outcomes := make(chan string, 100), make(chan string, 100)
+	record := func(m inbox.Delivery, outcome string, _ time.Duration) {
+		if outcome != "retry" {
+			outcomes <- m.ID + " " + outcome
+		}
+	}
 	handler := func(_ context.Context, m inbox.Delivery, _ T) error {
 		if m.ID != "a1" {
 			return nil
 		}
-		seen = append(seen, fmt.Sprintf("%#v", m))
+		seen <- fmt.Sprintf("%#v", m)
 		clear(m.Headers)
 		clear(m.Body)
-		if down {
+		if !up.Load() {
 			return fmt.Errorf("charge: %w", &time.ParseError{Message: "!"})
 		}
 		return nil
 	}
+	processor := must(open(inbox.Inbox{Consumer: t.Name(), CheckSequence: true}, handler, inbox.Options{Config: quiet, OnOutcome: record}))
+	defer processor.Close()
 	first, unusable := numbered("a", 1), numbered("c", 0)
 	first.Redelivered = true
 	for _, m := range []inbox.Delivery{first, numbered("a", 2), {}, unusable} {
-		equal(t, must(processor.Process(ctx, m, handler)), inbox.Deferred)
+		equal(t, must(processor.Process(ctx, m)), inbox.Deferred)
 	}
-	equal(t, must(processor.Process(ctx, numbered("b", 1), handler)), inbox.Process)
+	equal(t, must(processor.Process(ctx, numbered("b", 1))), inbox.Process)
 	stored := text(t, "select last_error from postrider.inbox_deferred where consumer = $1 and message_id = 'a1'", t.Name())
 	equal(t, strings.HasPrefix(stored, "*time.ParseError: charge: "), true)
-	down = false
+	up.Store(true)
+	for _, expected := range []string{"a2 deferred", " stopped", "c0 stopped", "b1 process", "a1 process", "a2 process"} {
+		equal(t, <-outcomes, expected)
+	}
 	makeDue(t, t.Name())
-	equal(t, must(processor.RunDue(ctx, handler)), 3)
-	equal(t, strings.Join(outcomes, ", "),
-		"a1 retry, a2 deferred,  stopped, c0 stopped, b1 process, a1 process, a2 process, c0 stopped")
-	equal(t, seen[1], seen[0])
+	equal(t, <-outcomes, "c0 stopped")
+	equal(t, <-seen, <-seen)
 }
 
-func TestRunDueMakesRoomForAProcessCallThatWaits(t *testing.T) {
-	must(connect(t).Exec(ctx, "insert into postrider.inbox_limit (consumer, messages) values ('small', 1)"))
+func TestARetryMakesRoomForAProcessCallThatWaits(t *testing.T) {
+	must(connect(t).Exec(ctx, "insert into postrider.inbox_limit (consumer, messages) values ($1, 1)", t.Name()))
 	var health inbox.Health
-	processor := must(inbox.New("small").NewProcessorWith(inbox.Options{Config: quiet, RetryFor: time.Hour, Health: &health}))
-	defer processor.Close()
-	must(processor.Process(ctx, numbered("a", 1), fail))
-	verdict := make(chan inbox.Verdict)
-	go func() { verdict <- must(processor.Process(ctx, numbered("b", 1), fail)) }()
-	for health.Status().Reason != "full" {
-		select {
-		case early := <-verdict:
-			t.Fatal("stored beyond the limit:", early)
-		case <-time.After(10 * time.Millisecond):
+	processor := processorWith(t, inbox.Options{Config: quiet, Health: &health})
+	var wasFull atomic.Bool
+	must(processor.Process(ctx, numbered("a", 1), func(context.Context, inbox.Delivery, pgx.Tx) error {
+		if health.Status().Reason != inbox.ReasonFull {
+			return errors.New("declined")
 		}
-	}
-	makeDue(t, "small")
-	equal(t, must(processor.RunDue(ctx, succeed)) >= 1, true)
-	equal(t, <-verdict, inbox.Deferred)
+		wasFull.Store(true)
+		return nil
+	}))
+	equal(t, must(processor.Process(ctx, numbered("b", 1), fail)), inbox.Deferred)
+	equal(t, wasFull.Load(), true)
 	equal(t, health.Status(), inbox.Status{Ready: true})
 }
 
-func TestAShutdownDuringARetryCostsNoAttempt(t *testing.T) {
-	processor := must(inbox.New("stopping").NewProcessorWith(inbox.Options{Config: quiet, RetryFor: time.Hour}))
-	defer processor.Close()
+func TestACloseDuringARetryCostsNoAttempt(t *testing.T) {
+	processor, retrying := ownProcessor(t), make(chan struct{})
 	must(processor.Process(ctx, numbered("a", 1), fail))
-	makeDue(t, "stopping")
-	running, stop := context.WithCancel(ctx)
-	defer stop()
-	_, err := processor.RunDue(running, func(ctx context.Context, _ inbox.Delivery, _ pgx.Tx) error {
-		stop()
+	processor.handlers.Store("a1", inbox.HandlerOf[pgx.Tx](func(ctx context.Context, _ inbox.Delivery, _ pgx.Tx) error {
+		close(retrying)
+		<-ctx.Done()
 		return ctx.Err()
-	})
-	equal(t, err, context.Canceled)
-	const query = "select concat_ws(' ', state, attempts, running) from postrider.inbox_deferred where consumer = 'stopping'"
-	equal(t, text(t, query), "retrying 0")
+	}))
+	makeDue(t, t.Name())
+	<-retrying
+	processor.Close()
+	const query = "select concat_ws(' ', state, attempts, running) from postrider.inbox_deferred where consumer = $1"
+	equal(t, text(t, query, t.Name()), "retrying 0")
+	contains(t, fmt.Sprint(errorOf(processor.Process(ctx, numbered("b", 1), succeed))), "closed")
 }
 
-func TestARejectedFirstNumberIsNotOvertaken(t *testing.T) {
-	options := inbox.Options{Config: quiet}
-	options.Attempts = 1
-	refuse := func(context.Context, inbox.Delivery, pgx.Tx) error { return inbox.ErrPoison }
-	processor := must(inbox.Inbox{Consumer: "baseline", CheckSequence: true}.NewProcessorWith(options))
-	defer processor.Close()
+func TestAFirstNumberThatFailsOnceIsNotOvertaken(t *testing.T) {
+	once := func(m inbox.Delivery, handler inbox.HandlerOf[pgx.Tx]) (inbox.Verdict, error) {
+		return inbox.Inbox{Consumer: "baseline", CheckSequence: true}.ProcessOnce(ctx, m, handler, storing)
+	}
 	nameless := numbered("b", 1)
 	nameless.ID = ""
 	for aggregate, first := range map[string]inbox.Delivery{"a": numbered("a", 1), "b": nameless} {
-		equal(t, errorOf(processor.Process(ctx, first, refuse)) != nil, true)
-		equal(t, errors.Is(errorOf(processor.Process(ctx, numbered(aggregate, 2), succeed)), inbox.ErrEarly), true)
-		equal(t, must(processor.Process(ctx, numbered(aggregate, 1), succeed)), inbox.Process)
+		equal(t, errorOf(once(first, fail)) != nil, true)
+		equal(t, errorOf(once(numbered(aggregate, 2), succeed)), inbox.ErrEarly)
+		equal(t, must(once(numbered(aggregate, 1), succeed)), inbox.Process)
 	}
 }
 
-func TestAProcessorKeepsAFailedMessageUntilRunDueIsCalled(t *testing.T) {
-	processor, runs := must(inbox.New(t.Name()).NewProcessorWith(inbox.Options{Config: quiet})), 0
-	defer processor.Close()
-	verdict := must(processor.Process(ctx, numbered("a", 1), func(context.Context, inbox.Delivery, pgx.Tx) error {
-		if runs++; runs == 3 {
-			equal(t, storedErrors(t), "")
-			must(processor.RunDue(ctx, nil))
-		}
-		return errors.New("declined")
-	}))
-	equal(t, verdict, inbox.Deferred)
-	equal(t, runs, 3)
-}
-
 func TestAMessageWithoutAnAggregateIsTriedInPlace(t *testing.T) {
-	options, runs := retrying, 0
+	options, runs := storing, 0
 	options.Attempts = 3
 	verdict := must(processorIn(t, inbox.SQL(openSQL(t)), options).Process(ctx, inbox.Delivery{Message: message},
 		func(context.Context, inbox.Delivery, *sql.Tx) error {

@@ -4,7 +4,6 @@ import (
 	"context"
 	"encoding/json"
 	"errors"
-	"sync/atomic"
 	"time"
 )
 
@@ -15,7 +14,6 @@ type deferrals struct {
 	*calls
 	queue    string
 	bookmark *string
-	attended atomic.Bool // Something will retry a stored message.
 }
 
 // taken is a result of postrider.inbox_take.
@@ -37,14 +35,6 @@ type taken struct {
 
 // save performs actionStore, which also removes the note of the attempt.
 func (d *deferrals) save(ctx context.Context, j *job) (result, error) {
-	if !d.attended.Load() {
-		if j.step.reason == "failed" || j.step.reason == "poison" {
-			if err := d.setBaseline(ctx, j); err != nil {
-				return result{}, err
-			}
-		}
-		return result{kind: kindUnattended}, d.cancelNote(ctx, j)
-	}
 	write := d.deferDelivery
 	if j.taken != nil {
 		write = d.settle

@@ -3,7 +3,7 @@
 // [Inbox.Consume] is a complete consumer. [Inbox.ConsumeWith] adds workers, batches and all AMQP
 // properties, and [ConsumeIn] does so for database/sql or an ORM.
 //
-// Inside a framework's handler, use a [Processor], or [Inbox.Claim]
+// Inside a framework's handler, use a [ProcessorOf], or [Inbox.Claim]
 // if you manage the transaction. [Inbox.Begin] is for side effects outside the database.
 //
 // # Source files
@@ -14,9 +14,9 @@
 //   - Telemetry: status, metrics
 //   - Database: database, pool, lending, urls, claim
 //   - Outbox: the package [postrider/outbox]
-//   - Watchdog: judge, watch, watchdog, heartbeats, sweep, interruptible, calls
+//   - Deadlines: judge, watch, supervisor, limit, sweep, interruptible, calls
 //   - Handling: job, result, policy, attempt, transaction, handler, runner, gate, scheduler, store, deferrals,
 //     properties, retries, reporter
-//   - Broker: broker, link, subscription, acknowledgements, partitions, handover, intake
+//   - Broker: broker, link, frames, subscription, acknowledgements, partitions, handover, intake
 //   - Entry points: inbox, lease, consumer, processor, once
 package inbox

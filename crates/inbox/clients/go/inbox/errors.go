@@ -25,7 +25,8 @@ func describe(err error) string {
 // describeFailure returns the text to store for a handler's error. It starts with the type, unless the error is
 // one of this package.
 func describeFailure(err error) string {
-	if err == nil || errors.Is(err, ErrPoison) || errors.Is(err, errEnded) || errors.Is(err, errLeftOpen) || errors.Is(err, errNotCommitted) {
+	_, timedOut := err.(timeoutError)
+	if err == nil || timedOut || errors.Is(err, ErrPoison) || errors.Is(err, errEnded) || errors.Is(err, errLeftOpen) || errors.Is(err, errNotCommitted) {
 		return describe(err)
 	}
 	return errorType(err) + ": " + describe(err)

@@ -5,6 +5,7 @@ import (
 	"context"
 	"strings"
 
+	"github.com/jackc/pgx/v5"
 	"go.opentelemetry.io/otel"
 	"go.opentelemetry.io/otel/attribute"
 	"go.opentelemetry.io/otel/codes"
@@ -14,8 +15,18 @@ import (
 	"postrider/internal/cause"
 )
 
-// call runs the handler in its span, and turns a panic into an error.
-func (a *attempt[T]) call(ctx context.Context, handler HandlerOf[T], m Delivery, argument T) error {
+// Handler writes through the given transaction, and neither commits nor rolls back.
+type Handler func(ctx context.Context, m Message, tx pgx.Tx) error
+
+// HandlerOf is a [Handler] that receives all properties of a message, and a transaction of any type.
+type HandlerOf[T any] func(ctx context.Context, m Delivery, tx T) error
+
+func (h Handler) ofDeliveries() HandlerOf[pgx.Tx] {
+	return func(ctx context.Context, m Delivery, tx pgx.Tx) error { return h(ctx, m.Message, tx) }
+}
+
+// start runs the handler in its span and in another goroutine. The channel receives its error or its panic.
+func (a *attempt[T]) start(ctx context.Context, handler HandlerOf[T], m Delivery, argument T, s session) <-chan error {
 	m = m.clone() // The handler may change its message, which must be stored as it arrived.
 	ids := cause.IDs{Causation: m.ID}
 	// An id that cannot be stored or sent would make the handler's events fail.
@@ -25,19 +36,22 @@ func (a *attempt[T]) call(ctx context.Context, handler HandlerOf[T], m Delivery,
 	ctx = cause.With(ctx, ids)
 	var span trace.Span
 	var endMetrics func()
-	err := protect("the handler", func() error {
+	lent, takeBack := lend(argument, s)
+	call := func() error {
 		ctx, span = a.startSpan(ctx, m)
 		endMetrics = a.reporter.metrics.startHandler(ctx)
-		return handler(ctx, m, argument)
+		return handler(ctx, m, lent)
+	}
+	return startProtected("the handler", call, func(err error) {
+		defer takeBack()
+		if endMetrics != nil {
+			a.cleanUp(endMetrics)
+		}
+		if span != nil {
+			a.cleanUp(func() { recordFailure(span, err) })
+			a.cleanUp(func() { span.End() })
+		}
 	})
-	if endMetrics != nil {
-		a.cleanUp(endMetrics)
-	}
-	if span != nil {
-		a.cleanUp(func() { recordFailure(span, err) })
-		a.cleanUp(func() { span.End() })
-	}
-	return err
 }
 
 // cleanUp runs a step that follows a handler and calls the application's telemetry. A panic is only logged, so that it

@@ -38,17 +38,15 @@ func TestEventsTakeTheIDsOfTheirOwnMessage(t *testing.T) {
 	inside.Add(len(correlations))
 	for id, correlation := range correlations {
 		finished.Go(func() {
-			processor := must(inbox.New("causes").NewProcessorWith(inbox.Options{Config: quiet}))
-			defer processor.Close()
 			m := inbox.Delivery{ID: id, CorrelationID: correlation}
-			must(processor.ProcessOnce(ctx, m, func(ctx context.Context, _ inbox.Delivery, tx pgx.Tx) error {
+			must(inbox.New("causes").ProcessOnce(ctx, m, func(ctx context.Context, _ inbox.Delivery, tx pgx.Tx) error {
 				inside.Done()
 				inside.Wait()
 				event := outbox.Event{AggregateType: "caused", AggregateID: id, EventType: "a", Payload: 1}
 				must(outbox.Emit(ctx, tx, event))
 				event.EventType, event.CausationID = "b", "own"
 				return errorOf(outbox.Schedule(ctx, tx, event, time.Unix(5e9, 0), ""))
-			}))
+			}, storing))
 		})
 	}
 	finished.Wait()
@@ -115,11 +113,9 @@ func TestTheLogAndTheSpanShowWhereAHandlerFailed(t *testing.T) {
 	otel.SetTracerProvider(recorder{out: &spans})
 	defer otel.SetTracerProvider(noop.NewTracerProvider())
 	config := inbox.Config{DatabaseURL: url, Queue: "payments", Logger: slog.New(slog.NewJSONHandler(&log, nil))}
-	processor := must(inbox.Inbox{Consumer: "seen", CheckSequence: true}.NewProcessorWith(inbox.Options{Config: config}))
-	defer processor.Close()
-	m, runs := numbered("a", 2), 0
+	m, runs, handled := numbered("a", 2), 0, make(chan struct{})
 	m.Headers["postrider_exchange"], m.Headers["postrider_routing_key"] = "shop", "order.placed"
-	must(processor.Process(ctx, m, func(context.Context, inbox.Delivery, pgx.Tx) error {
+	handler := func(context.Context, inbox.Delivery, pgx.Tx) error {
 		switch runs++; runs {
 		case 1:
 			panic("no card")
@@ -127,8 +123,17 @@ func TestTheLogAndTheSpanShowWhereAHandlerFailed(t *testing.T) {
 			return fmt.Errorf("charge: %w", withStack{})
 		}
 		return nil
-	}))
-	equal(t, must(processor.Process(ctx, numbered("a", 1), succeed)), inbox.Stale)
+	}
+	options := inbox.Options{Config: config, OnOutcome: func(_ inbox.Delivery, outcome string, _ time.Duration) {
+		if outcome == "process" {
+			close(handled)
+		}
+	}}
+	processor := must(inbox.Inbox{Consumer: "seen", CheckSequence: true}.NewProcessorWith(handler, options))
+	must(processor.Process(ctx, m))
+	<-handled
+	equal(t, must(processor.Process(ctx, numbered("a", 1))), inbox.Stale)
+	processor.Close()
 	contains(t, log.String(), `"aggregate":"order/a"`, "handler_test.go:", "card.go:7", `"WARN","msg":"a1: stale`, `"seq":1`)
 	contains(t, spans.String(), "process payments consumer root true", "messaging.message.id=a2", "routing_key=order.placed",
 		"messaging.consumer.group.name=seen", "error.type=inbox_test.withStack", "handler_test.go:", "card.go:7")
@@ -197,8 +202,8 @@ func TestWritingOutsideATransactionIsRefused(t *testing.T) {
 func TestTheLogSaysThatAFailureIsRetried(t *testing.T) {
 	var log strings.Builder
 	config := inbox.Config{DatabaseURL: url, Logger: slog.New(slog.NewTextHandler(&log, nil))}
-	processor := must(inbox.New("logged").NewProcessorWith(inbox.Options{Config: config, RetryFor: time.Hour}))
-	defer processor.Close()
-	must(processor.Process(ctx, numbered("a", 1), fail))
+	processor := must(inbox.New("logged").NewProcessorWith(fail, inbox.Options{Config: config}))
+	must(processor.Process(ctx, numbered("a", 1)))
+	processor.Close()
 	contains(t, log.String(), "a1: failed, deferred for a retry")
 }

@@ -130,11 +130,9 @@ func TestTheTraceGoesFromEmitToTheHandler(t *testing.T) {
 	var parent string
 	equal(t, tx.QueryRow(ctx, "select traceparent from postrider.outbox where id = $1", id).Scan(&parent), nil)
 
-	processor := must(inbox.New("traced").NewProcessor(inbox.Config{DatabaseURL: url}))
-	defer processor.Close()
 	var seen trace.TraceID
-	traced := inbox.Message{ID: id, Headers: map[string]any{"traceparent": parent}}
-	must(processor.Process(ctx, traced, func(ctx context.Context, _ inbox.Message, _ pgx.Tx) error {
+	traced := inbox.Delivery{ID: id, Headers: map[string]any{"traceparent": parent}}
+	must(ownProcessor(t).Process(ctx, traced, func(ctx context.Context, _ inbox.Delivery, _ pgx.Tx) error {
 		seen = trace.SpanContextFromContext(ctx).TraceID()
 		return nil
 	}))
@@ -174,18 +172,21 @@ func TestTwoPhases(t *testing.T) {
 }
 
 func TestHandlerDeadlineCountsAsAnAttempt(t *testing.T) {
-	processor := must(inbox.New("slow").NewProcessor(inbox.Config{DatabaseURL: url, Attempts: 1}))
-	defer processor.Close()
-	_, err := processor.Process(ctx, message, func(ctx context.Context, _ inbox.Message, tx pgx.Tx) error {
+	runs := 0
+	verdict := must(ownProcessor(t).Process(ctx, numbered("a", 1), func(ctx context.Context, _ inbox.Delivery, tx pgx.Tx) error {
+		runs++
 		ctx, cancel := context.WithTimeout(ctx, 20*time.Millisecond)
 		defer cancel()
 		return errorOf(tx.Exec(ctx, "select pg_sleep(5)"))
-	})
-	var rejection *inbox.RejectedError
-	equal(t, errors.As(err, &rejection) && rejection.Reason == "exhausted", true)
+	}))
+	equal(t, verdict, inbox.Deferred)
+	equal(t, runs, 1)
 }
 
 func TestBadSettingsFailAtOnce(t *testing.T) {
-	equal(t, errorOf(inbox.New("").NewProcessor(inbox.Config{DatabaseURL: url})) != nil, true)
+	equal(t, errorOf(inbox.New("").NewProcessorWith(succeed, storing)) != nil, true)
+	for _, limit := range []time.Duration{-1, 25 * 24 * time.Hour} {
+		equal(t, errorOf(inbox.New("c").NewProcessorWith(succeed, inbox.Options{Config: quiet, HandlerTimeout: limit})) != nil, true)
+	}
 	equal(t, inbox.New("c").Consume(ctx, nil, inbox.Config{DatabaseURL: url, Queue: "q"}) != nil, true)
 }

@@ -88,7 +88,7 @@ func (in *intake[T]) run(ctx context.Context, work chan<- []*job) {
 
 // drain waits for the workers and the chores after a shutdown.
 func (in *intake[T]) drain() {
-	stuck := in.watchdog.whenStuck()
+	overdue := in.supervisor.whenOverdue()
 	for in.scheduler.running > 0 || in.isSubscribing {
 		if in.current != nil {
 			in.current.acknowledge()
@@ -98,8 +98,8 @@ func (in *intake[T]) drain() {
 			in.settle(jobs)
 		case apply := <-in.chores:
 			apply()
-		case <-stuck:
-			stuck = nil
+		case <-overdue:
+			overdue = nil
 			in.unsubscribe()
 		}
 	}
@@ -144,12 +144,15 @@ func (in *intake[T]) afterSubscribing(ctx context.Context, s *subscription, reas
 // resignIfUnable lets another process take the queue over.
 func (in *intake[T]) resignIfUnable(ctx context.Context) {
 	unable, detail := in.reporter.problems.unableFor()
+	if s := in.current; s != nil && !s.isTested && unable > 0 && !in.scheduler.holds() && !in.handover.partitions {
+		s.isTested, s.countsAll = true, s.link.countsAll(in.sources[0].queue)
+	}
 	if in.current == nil || !in.handover.isTimeToCount(unable, in.scheduler.holds()) {
 		return
 	}
 	consumers := in.current.link.countConsumers(in.sources[0].queue)
 	in.acceptArrived() // The messages of a consumer that has just left may have arrived.
-	if in.current == nil || !in.handover.mustResign(unable, in.scheduler.holds(), consumers) {
+	if in.current == nil || !in.handover.mustResign(unable, in.scheduler.holds(), consumers, in.current.countsAll) {
 		return
 	}
 	in.config.Logger.Warn("giving up the subscription to "+in.config.Queue, "error", detail)

@@ -4,7 +4,6 @@ import (
 	"context"
 	"runtime"
 	"sync"
-	"sync/atomic"
 	"unsafe"
 	"weak"
 )
@@ -16,10 +15,9 @@ type interruptible struct {
 
 	done       chan struct{}
 	stopFollow func() bool
-	uses       atomic.Int64 // The calls of Done.
 
 	mutex       sync.Mutex
-	interrupted bool
+	interrupted error
 	shielded    bool
 	released    bool
 }
@@ -31,7 +29,6 @@ func newInterruptible(parent context.Context) *interruptible {
 }
 
 func (c *interruptible) Done() <-chan struct{} {
-	c.uses.Add(1)
 	_ = c.Err() // This closes the channel if the parent has just ended.
 	return c.done
 }
@@ -43,8 +40,8 @@ func (c *interruptible) Err() error {
 }
 
 func (c *interruptible) err() error {
-	if c.interrupted {
-		return context.Canceled
+	if c.interrupted != nil {
+		return c.interrupted
 	}
 	err := c.Context.Err()
 	if err == nil || c.shielded {
@@ -54,12 +51,12 @@ func (c *interruptible) err() error {
 	return err
 }
 
-// interrupt ends the context, unless it has been released.
-func (c *interruptible) interrupt() {
+// interrupt ends the context with this error, unless it has been released.
+func (c *interruptible) interrupt(err error) {
 	c.mutex.Lock()
 	defer c.mutex.Unlock()
 	if !c.released && c.err() == nil {
-		c.interrupted = true
+		c.interrupted = err
 		closeOnce(c.done)
 	}
 }

@@ -43,7 +43,7 @@ func TestOnlyContextsThatAreStillUsedStayAttachedToTheLoop(t *testing.T) {
 		c := newInterruptible(loop)
 		kept = c.Done()
 		c.release()
-		c.interrupt()
+		c.interrupt(context.Canceled)
 	}
 	collectUntil(t, "the other contexts to be forgotten", func() bool { return loop.waiting.Load() == 1 })
 	if isClosed(kept) {

@@ -35,7 +35,7 @@ type job struct {
 }
 
 func (j *job) done() bool {
-	return j.step.action == actionAcknowledge || j.step.action == actionReject
+	return j.step.action == actionAcknowledge
 }
 
 // alone reports whether the next step is an attempt beside which no other handler may run.
@@ -44,17 +44,10 @@ func (j *job) alone() bool {
 }
 
 // verdict is what a processor returns for a job that is done.
-func (j *job) verdict() (Verdict, error) {
+func (j *job) verdict() Verdict {
 	switch j.result.kind {
-	case kindUnattended:
-		return "", j.rejection(j.step.cause, j.step.outcome)
 	case kindRetrying, kindBlocked, kindStopped:
-		return Deferred, nil
+		return Deferred
 	}
-	return Verdict(j.step.outcome), nil
-}
-
-// rejection returns the error for a job that is not handled because of this result.
-func (j *job) rejection(cause result, reason string) *RejectedError {
-	return &RejectedError{reason, j.history.failures, time.Now(), cause.err}
+	return Verdict(j.step.outcome)
 }

@@ -17,7 +17,7 @@ const manyRows = "select generate_series(1, 100000)"
 
 // checkLeftover has a handler leave a result open. The function that open returns continues with that result, during
 // the transaction of the next message.
-func checkLeftover[T any](t *testing.T, start func(*testing.T) *inbox.ProcessorOf[T], open func(context.Context, T) func()) {
+func checkLeftover[T any](t *testing.T, start func(*testing.T) *testProcessor[T], open func(context.Context, T) func()) {
 	for expected, returned := range map[string]error{"a bad row": errors.New("a bad row"), "left a result or a COPY open": nil} {
 		t.Run(expected, func(t *testing.T) {
 			var leftovers []func()
@@ -77,7 +77,7 @@ func TestAnOpenResultIsAnOrdinaryFailure(t *testing.T) {
 }
 
 func checkOpenRows[T any](t *testing.T, database inbox.Database[T], query func(context.Context, T) (*sql.Rows, error)) {
-	start := func(t *testing.T) *inbox.ProcessorOf[T] { return processorIn(t, database, retrying) }
+	start := func(t *testing.T) *testProcessor[T] { return processorIn(t, database, storing) }
 	checkLeftover(t, start, func(ctx context.Context, tx T) func() {
 		rows := must(query(ctx, tx))
 		rows.Next()
@@ -95,7 +95,7 @@ func (s scanner) Scan(any) error {
 
 func TestALateScanIsWaitedFor(t *testing.T) {
 	scanning, scanned := make(chan struct{}), make(chan error, 1)
-	verdict, err := ownProcessor(t).ProcessOnce(ctx, numbered("a", 1), func(ctx context.Context, _ inbox.Delivery, tx pgx.Tx) error {
+	verdict, err := ownProcessor(t).Process(ctx, numbered("a", 1), func(ctx context.Context, _ inbox.Delivery, tx pgx.Tx) error {
 		go func() {
 			scanned <- tx.QueryRow(ctx, "select 1").Scan(scanner(func() {
 				close(scanning)
@@ -112,7 +112,7 @@ func TestALateScanIsWaitedFor(t *testing.T) {
 
 func TestAHandlerReadsItsResults(t *testing.T) {
 	var seen []any
-	must(ownProcessor(t).ProcessOnce(ctx, numbered("a", 1), func(ctx context.Context, _ inbox.Delivery, tx pgx.Tx) error {
+	must(ownProcessor(t).Process(ctx, numbered("a", 1), func(ctx context.Context, _ inbox.Delivery, tx pgx.Tx) error {
 		type number struct{ N int }
 		seen = append(seen, must(pgx.CollectRows(must(tx.Query(ctx, "select generate_series(1, 2) as n")), pgx.RowToStructByName[number])))
 		var batch pgx.Batch

@@ -3,9 +3,12 @@ package inbox
 import (
 	"cmp"
 	"context"
+	"crypto/tls"
+	"crypto/x509"
 	"errors"
 	"fmt"
 	"net"
+	"os"
 	"strconv"
 	"strings"
 	"time"
@@ -34,9 +37,14 @@ func dial(ctx context.Context, url string, limit time.Duration) (*link, error) {
 		return nil, err
 	}
 	keep := context.AfterFunc(ctx, l.cut)
+	open := func(_, _ string) (net.Conn, error) {
+		conn, err := secure(l.socket, uri)
+		return newHeaderFilter(conn), err
+	}
+	// The driver would put its own TLS above the filter.
+	plainURL := "amqp" + url[len(uri.Scheme):]
 	// This heartbeat detects a silent broker within 24 seconds. The URL can override it.
-	config := amqp.Config{Heartbeat: 8 * time.Second, Dial: func(_, _ string) (net.Conn, error) { return l.socket, nil }}
-	if l.connection, err = amqp.DialConfig(url, config); err == nil {
+	if l.connection, err = amqp.DialConfig(plainURL, amqp.Config{Heartbeat: 8 * time.Second, Dial: open}); err == nil {
 		l.channel, err = l.connection.Channel()
 	}
 	if !keep() {
@@ -47,6 +55,31 @@ func dial(ctx context.Context, url string, limit time.Duration) (*link, error) {
 		return nil, err
 	}
 	return l, nil
+}
+
+// secure starts TLS if the URL asks for it.
+func secure(socket net.Conn, uri amqp.URI) (net.Conn, error) {
+	if uri.Scheme != "amqps" {
+		return socket, nil
+	}
+	config := &tls.Config{ServerName: cmp.Or(uri.ServerName, uri.Host)}
+	if uri.CACertFile != "" {
+		authorities, err := os.ReadFile(uri.CACertFile)
+		if err != nil {
+			return nil, fmt.Errorf("cannot read cacertfile: %w", err)
+		}
+		config.RootCAs = x509.NewCertPool()
+		config.RootCAs.AppendCertsFromPEM(authorities)
+	}
+	if uri.CertFile != "" && uri.KeyFile != "" {
+		certificate, err := tls.LoadX509KeyPair(uri.CertFile, uri.KeyFile)
+		if err != nil {
+			return nil, fmt.Errorf("cannot read certfile and keyfile: %w", err)
+		}
+		config.Certificates = []tls.Certificate{certificate}
+	}
+	conn := tls.Client(socket, config)
+	return conn, conn.Handshake()
 }
 
 // call makes a request, and cuts the connection if that takes too long.
@@ -81,6 +114,28 @@ func (l *link) countConsumers(name string) *int {
 		return nil
 	}
 	return &queue.Consumers
+}
+
+// countsAll reports whether RabbitMQ counts a second consumer of the queue, which it does not if that is the standby of
+// a quorum queue. The caller is subscribed, and has room for deliveries, so the second consumer gets none.
+func (l *link) countsAll(name string) bool {
+	var queue amqp.Queue
+	err := l.call(func() error {
+		channel, err := l.connection.Channel()
+		if err != nil {
+			return err
+		}
+		defer func() { _ = channel.Close() }()
+		if err := channel.Qos(1, 0, false); err != nil {
+			return err
+		}
+		if _, err := channel.Consume(name, "", false, false, false, false, amqp.Table{"x-priority": int32(-1)}); err != nil {
+			return err
+		}
+		queue, err = channel.QueueDeclarePassive(name, true, false, false, false, nil)
+		return err
+	})
+	return err == nil && queue.Consumers >= 2
 }
 
 func (l *link) hasQueue(name string) (bool, error) {

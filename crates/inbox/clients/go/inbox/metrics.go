@@ -63,7 +63,7 @@ func (m *metrics) connected() func(Status) {
 	gauge = orNoop[metric.Int64Gauge](gauge, err, noop.Int64Gauge{})
 	return func(status Status) {
 		var value int64
-		if status.Ready || status.Reason == ReasonFull {
+		if status.Ready || status.Reason == ReasonFull || status.Reason == ReasonStuck {
 			value = 1
 		}
 		gauge.Record(context.Background(), value, m.labels)

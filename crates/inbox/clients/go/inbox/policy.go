@@ -18,7 +18,7 @@ type policy struct {
 type step struct {
 	action  action
 	cause   result        // The result that has led to this step.
-	reason  string        // The reason that is stored with the message, or for which a processor rejects it.
+	reason  string        // The reason that is stored with the message.
 	pause   time.Duration // The time before the action, without jitter.
 	problem string        // Why the loop is not ready meanwhile.
 	outcome string        // What the application is told now.
@@ -29,7 +29,6 @@ type action int
 const (
 	actionWait action = iota // It is followed by an attempt.
 	actionStore
-	actionReject // A processor leaves the message to its caller.
 	actionAcknowledge
 )
 
@@ -86,20 +85,19 @@ func (p *policy) next(last step, h *history, r result) step {
 		// This is probably an outage. The handler is blamed if it recurs while the database works.
 		h.lost, h.lostAfter = true, outages
 		return step{action: actionWait, pause: 100 * time.Millisecond}
-	case kindFailed:
+	case kindFailed, kindTimeout:
 		return p.afterFailure(h, r)
 	case kindPoison:
 		h.failures++
 		return step{action: actionStore, cause: r, reason: "poison"}
-	case kindUnattended:
-		return p.withoutStoring(last, h)
 	case kindLocked, kindCrowded:
 		if last.problem == ReasonFull {
 			return last.repeat(time.Second, ReasonFull)
 		}
 		return last.repeat(time.Second, "")
 	case kindOutage:
-		if last.cause.kind == kindLost && h.losses <= freeLosses { // The outage explains the failure, so that is forgotten.
+		// The outage may explain the failure, so that is forgotten.
+		if (last.cause.kind == kindLost || last.cause.kind == kindTimeout) && h.losses <= freeLosses {
 			last = step{action: actionWait}
 		}
 		p.outages.Add(1)
@@ -111,32 +109,9 @@ func (p *policy) next(last step, h *history, r result) step {
 
 func (p *policy) afterFailure(h *history, r result) step {
 	if h.failures++; h.inPlace && h.failures < p.attempts {
-		return retryInPlace(h, r)
+		return step{action: actionWait, cause: r, pause: doubling(h.failures, 30*time.Second), outcome: "retry"}
 	}
 	return step{action: actionStore, cause: r, reason: "failed"}
-}
-
-func retryInPlace(h *history, cause result) step {
-	return step{action: actionWait, cause: cause, pause: doubling(h.failures, 30*time.Second), outcome: "retry"}
-}
-
-// withoutStoring keeps a processor's message for as long as a later one of its aggregate could overtake it.
-func (p *policy) withoutStoring(last step, h *history) step {
-	reject := func(reason string) step {
-		return step{action: actionReject, cause: last.cause, reason: reason, outcome: reason}
-	}
-	switch {
-	case last.reason == "poison", last.reason == "mismatch":
-		return reject(last.reason)
-	case last.reason == "crashed", last.reason == "failed" && h.inPlace:
-		return reject("exhausted")
-	case last.reason == "failed":
-		return retryInPlace(h, last.cause)
-	}
-	if h.holds++; last.cause.kind == kindEarly && h.holds >= p.attempts {
-		return reject("early")
-	}
-	return step{action: actionWait, cause: last.cause, pause: doubling(h.holds, 30*time.Second)}
 }
 
 // setAside decides about a message that cannot be handled now.
@@ -185,7 +160,7 @@ func (p *policy) setAside(last step, h *history, r result) step {
 // forgetOutages lets the next outage start with a short pause, if the result shows that the database works.
 func (h *history) forgetOutages(r result) {
 	switch r.kind {
-	case kindUnattended, kindEarly, kindConflict, kindFull, kindHold:
+	case kindEarly, kindConflict, kindFull, kindHold:
 		h.outages = 0
 	}
 }

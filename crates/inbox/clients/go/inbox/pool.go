@@ -7,17 +7,14 @@ import (
 	"database/sql"
 	"errors"
 	"fmt"
-	"io"
 	"log/slog"
 	"net"
-	"slices"
 	"strings"
 	"sync"
 	"sync/atomic"
 	"time"
 
 	"github.com/jackc/pgx/v5"
-	"github.com/jackc/pgx/v5/pgproto3"
 
 	"postrider/internal/routing"
 )
@@ -25,12 +22,10 @@ import (
 // pool opens pgx connections as they are needed, and keeps them.
 type pool struct {
 	config *pgx.ConnConfig
-	// How many idle connections are kept: one for each worker, and one for heartbeats and the search for retries.
+	// How many idle connections are kept: one for each worker, and one for the search for retries.
 	keep  int
 	mutex sync.Mutex
 	idle  []*pooled
-	// No connection is kept, so that a late heartbeat leaves none behind. Any other transaction opens the pool again.
-	closed bool
 }
 
 type pooled struct {
@@ -42,8 +37,6 @@ type pooled struct {
 	ended pgx.Tx
 	// Whether a handler has taken conn out of tx, so that a goroutine could still use it.
 	exposed atomic.Bool
-
-	traffic *traffic
 }
 
 func newPool(settings Config, workers int) (*pool, error) {
@@ -80,6 +73,10 @@ func (p *pool) transact(ctx *watch, work func(pgx.Tx, session) error) error {
 	if err == nil {
 		err = work(c.tx, c)
 	}
+	if err != nil && ctx.hasTimedOut() {
+		p.closeIdle()
+		return err // The socket is closed, and the handler may still be using the connection.
+	}
 	if err != nil && !isRefusal(err) {
 		c.tx = nil // The handler may have closed it.
 	} else if err == nil && c.conn.PgConn().TxStatus() != 'I' {
@@ -109,33 +106,24 @@ func (p *pool) transact(ctx *watch, work func(pgx.Tx, session) error) error {
 func (p *pool) push(c *pooled) (kept bool) {
 	p.mutex.Lock()
 	defer p.mutex.Unlock()
-	if kept = !p.closed && len(p.idle) < p.keep; kept {
+	if kept = len(p.idle) < p.keep; kept {
 		p.idle = append(p.idle, c)
 	}
 	return kept
 }
 
 func (p *pool) take(ctx *watch) (*pooled, error) {
-	if !ctx.isProbe() {
-		p.setClosed(false)
-	}
 	if c := p.pop(); c != nil {
 		return c, nil
 	}
 	ctx.setConnecting(true)
 	defer ctx.setConnecting(false)
-	var counted *traffic
-	config := p.config.Copy()
-	config.BuildFrontend = func(r io.Reader, w io.Writer) *pgproto3.Frontend {
-		counted = &traffic{reader: r, writer: w}
-		return pgproto3.NewFrontend(counted, counted)
-	}
-	conn, err := pgx.ConnectConfig(ctx, config)
+	conn, err := pgx.ConnectConfig(ctx, p.config)
 	if err != nil {
 		// Not wrapped, so that the SQLSTATE of a refused login is never blamed on the message.
 		return nil, errors.New(err.Error())
 	}
-	return &pooled{conn: conn, traffic: counted}, nil
+	return &pooled{conn: conn}, nil
 }
 
 func (p *pool) pop() (c *pooled) {
@@ -147,20 +135,8 @@ func (p *pool) pop() (c *pooled) {
 	return c
 }
 
-func (p *pool) setClosed(closed bool) {
-	p.mutex.Lock()
-	defer p.mutex.Unlock()
-	p.closed = closed
-}
-
 // close closes the idle connections now, and the others when their transactions end.
 func (p *pool) close() {
-	p.setClosed(true)
-	p.closeIdle()
-}
-
-// closeForGood also applies to later transactions, such as those of a worker that a shutdown has not waited for.
-func (p *pool) closeForGood() {
 	p.mutex.Lock()
 	p.keep = 0
 	p.mutex.Unlock()
@@ -196,7 +172,7 @@ func (c *pooled) finish(ctx context.Context, text string) error {
 	var batch pgx.Batch
 	batch.Queue(text)
 	batch.Queue("commit")
-	// The watchdog closes the socket if need be, so pgx need not start a goroutine to watch the context.
+	// The supervisor closes the socket if need be, so pgx need not start a goroutine to watch the context.
 	return c.conn.SendBatch(context.Background(), &batch).Close()
 }
 
@@ -233,46 +209,6 @@ func (c *pooled) close() {
 func (c *pooled) isBusy(context.Context) bool { return c.conn.PgConn().IsBusy() }
 
 func (c *pooled) identity() any { return c }
-
-func (c *pooled) look(*int64) signs {
-	s := signs{waiting: waitingNo, answered: c.traffic.received.Swap(false), sent: c.traffic.sent.Swap(false), traffic: true}
-	if c.traffic.running.Load() > 0 {
-		s.waiting = waitingYes
-	}
-	return s
-}
-
-// traffic notes the reads and writes of a connection.
-type traffic struct {
-	reader         io.Reader
-	writer         io.Writer
-	running        atomic.Int32
-	received, sent atomic.Bool
-}
-
-func (t *traffic) Read(buffer []byte) (int, error) {
-	t.running.Add(1)
-	defer t.running.Add(-1)
-	size, err := t.reader.Read(buffer)
-	if size > 0 {
-		t.received.Store(true)
-	}
-	return size, err
-}
-
-// Write sends a large buffer in pieces, so that a slow transfer shows its progress.
-func (t *traffic) Write(buffer []byte) (written int, err error) {
-	t.running.Add(1)
-	defer t.running.Add(-1)
-	for piece := range slices.Chunk(buffer, 64<<10) {
-		size, err := t.writer.Write(piece)
-		if written += size; err != nil {
-			return written, err
-		}
-		t.sent.Store(true)
-	}
-	return written, nil
-}
 
 // socketOf returns the connection beneath TLS, which can be closed without waiting for the peer.
 func socketOf(conn *pgx.Conn) net.Conn {

@@ -2,144 +2,86 @@ package inbox
 
 import (
 	"context"
+	"errors"
 	"sync"
 	"time"
 
 	"github.com/jackc/pgx/v5"
 )
 
-// Handler writes through the given transaction, and neither commits nor rolls back.
-type Handler func(ctx context.Context, m Message, tx pgx.Tx) error
+var errClosed = errors.New("the processor is closed")
 
-// HandlerOf is a [Handler] that receives all properties of a message, and a transaction of any type.
-type HandlerOf[T any] func(ctx context.Context, m Delivery, tx T) error
-
-func (h Handler) ofDeliveries() HandlerOf[pgx.Tx] {
-	return func(ctx context.Context, m Delivery, tx pgx.Tx) error { return h(ctx, m.Message, tx) }
-}
-
-// RejectedError reports a message that was not handled. Dead-letter it instead of acknowledging it.
-type RejectedError struct {
-	// Reason is "exhausted", "poison", "mismatch" or "early".
-	Reason        string
-	Attempts      int
-	FirstFailedAt time.Time
-	Err           error
-}
-
-func (e *RejectedError) Error() string { return e.Reason + ": " + describe(e.Err) }
-func (e *RejectedError) Unwrap() error { return e.Err }
-
-// Processor runs handlers in inbox transactions, one at a time, on its own connection. It is safe for
-// concurrent use. It never defers a message, so it keeps trying one that a later message could overtake.
-type Processor struct {
-	inner *ProcessorOf[pgx.Tx]
-}
-
-// NewProcessor validates the configuration. The processor connects on first use.
-func (i Inbox) NewProcessor(config Config) (*Processor, error) {
-	inner, err := i.NewProcessorWith(Options{Config: config})
-	if err != nil {
-		return nil, err
-	}
-	return &Processor{inner}, nil
-}
-
-// Process returns no error when the message may be acknowledged. Otherwise the error is a [*RejectedError]
-// or that of ctx. It waits for as long as the database is unusable, because a requeue would use up a delivery.
-func (p *Processor) Process(ctx context.Context, m Message, handler Handler) (Verdict, error) {
-	return p.inner.Process(ctx, Delivery{Message: m}, handler.ofDeliveries())
-}
-
-// Check returns an error unless the database accepts a claim. The trial claim is rolled back.
-func (p *Processor) Check(ctx context.Context) error {
-	return p.inner.Check(ctx)
-}
-
-// Close waits for a running call and closes the connection.
-func (p *Processor) Close() {
-	p.inner.Close()
-}
-
-// ProcessorOf is a [Processor] that takes a [Delivery], and so can count crashes and defer messages.
+// ProcessorOf runs a handler in inbox transactions, one at a time, for messages that a framework receives. Like a
+// loop, it defers a message that fails, and retries that in the background until Close. It is safe for concurrent use.
 type ProcessorOf[T any] struct {
-	runner   *runner[T]
-	release  func()
-	mutex    sync.Mutex
-	retrying sync.Mutex
+	runner  *runner[T]
+	handler HandlerOf[T]
+	mutex   sync.Mutex
+	stop    func() // Nil after Close.
 }
 
-// NewProcessorWith is like [Inbox.NewProcessor], with more options.
-func (i Inbox) NewProcessorWith(options Options) (*ProcessorOf[pgx.Tx], error) {
+// NewProcessorWith validates the options, and starts a processor that has its own connections.
+func (i Inbox) NewProcessorWith(handler HandlerOf[pgx.Tx], options Options) (*ProcessorOf[pgx.Tx], error) {
 	connections, err := newPool(options.Config, 1)
 	if err != nil {
 		return nil, err
 	}
-	return newProcessor(i, connections, connections.close, options)
+	return newProcessor(i, connections, connections.close, handler, options)
 }
 
 // NewProcessorIn is like [Inbox.NewProcessorWith], but the application supplies the transactions.
-func NewProcessorIn[T any](inbox Inbox, database Database[T], options Options) (*ProcessorOf[T], error) {
-	return newProcessor(inbox, database, func() {}, options)
+func NewProcessorIn[T any](inbox Inbox, database Database[T], handler HandlerOf[T], options Options) (*ProcessorOf[T], error) {
+	return newProcessor(inbox, database, func() {}, handler, options)
 }
 
-func newProcessor[T any](inbox Inbox, database transactor[T], release func(), options Options) (*ProcessorOf[T], error) {
-	options.Workers, options.Partitions = 1, 0
-	r, err := newRunner(inbox, database, options)
+func newProcessor[T any](inbox Inbox, database transactor[T], release func(), handler HandlerOf[T], options Options) (*ProcessorOf[T], error) {
+	r, err := newRunner(inbox, database, options.ofProcessor())
 	if err != nil {
 		return nil, err
 	}
 	r.reporter.problems.publish(Status{Ready: true})
-	return &ProcessorOf[T]{runner: r, release: release}, nil
+	ctx, cancel := context.WithCancel(context.Background())
+	retries := background(func() { r.retries.poll(ctx, handler) })
+	stop := func() {
+		cancel()
+		r.awaitShutdown(retries)
+		release()
+	}
+	return &ProcessorOf[T]{runner: r, handler: handler, stop: stop}, nil
 }
 
-// Process is like [Processor.Process]. Once RunDue has been called, or with RetryFor, it returns Deferred for a
-// message that fails, and never rejects one. It then waits only during an outage, during the attempts at a message
-// without an aggregate, while the message's aggregate catches up, or while the deferred messages are at their limit.
-func (p *ProcessorOf[T]) Process(ctx context.Context, m Delivery, handler HandlerOf[T]) (Verdict, error) {
+// Process returns no error when the message may be acknowledged, because it was handled or deferred. It returns an
+// error only if ctx has ended or the processor is closed.
+//
+// It waits during an outage, because a requeue would use up a delivery. It also waits during the attempts at a message
+// without an aggregate, while the message's aggregate catches up, and while the deferred messages are at their limit.
+func (p *ProcessorOf[T]) Process(ctx context.Context, m Delivery) (Verdict, error) {
 	p.mutex.Lock()
 	defer p.mutex.Unlock()
+	if p.stop == nil {
+		return "", errClosed
+	}
 	r, j := p.runner, &job{message: m.withOriginalRoute()}
-	r.reporter.problems.clear(p) // A closed processor connects again.
 	for ; ctx.Err() == nil; sleep(ctx, time.Until(j.due)) {
-		r.advance(ctx, []*job{j}, handler)
+		r.advance(ctx, []*job{j}, p.handler)
 		if j.step.problem != ReasonDatabase {
 			r.warnOfStranded(ctx)
 		}
 		if j.done() {
-			return j.verdict()
+			return j.verdict(), nil
 		}
 	}
 	r.abandon(ctx, j)
 	return "", ctx.Err()
 }
 
-// RunDue runs the retries that are due, one after another, and returns their number. Call it
-// about once a second. A retry and a call of Process wait for each other.
-// RunDue returns 0 at once while another call of it is running.
-// The error is that of ctx or of the database, never that of the handler.
-func (p *ProcessorOf[T]) RunDue(ctx context.Context, handler HandlerOf[T]) (int, error) {
-	p.runner.deferrals.attended.Store(true)
-	if !p.retrying.TryLock() {
-		return 0, nil
-	}
-	defer p.retrying.Unlock()
-	for count := 0; ; count++ {
-		t, err := p.runner.retries.take(ctx)
-		if t == nil {
-			if err == nil {
-				p.runner.warnOfStranded(ctx)
-			}
-			return count, err
-		}
-		p.runner.retries.retry(ctx, t, handler)
-	}
-}
-
-// Check is like [Processor.Check].
+// Check returns an error unless the database accepts a claim. The trial claim is rolled back.
 func (p *ProcessorOf[T]) Check(ctx context.Context) error {
 	p.mutex.Lock()
 	defer p.mutex.Unlock()
+	if p.stop == nil {
+		return errClosed
+	}
 	err := p.runner.attempt.check(ctx, p.runner.timeout())
 	if err == nil {
 		p.runner.warnOfStranded(ctx)
@@ -147,13 +89,13 @@ func (p *ProcessorOf[T]) Check(ctx context.Context) error {
 	return err
 }
 
-// Close is like [Processor.Close]. It leaves a [Database] open.
+// Close waits for a running call, and stops the retries. It cancels the context of a retry that is running, and waits
+// for that too. It closes the processor's own connections, and leaves a [Database] open.
 func (p *ProcessorOf[T]) Close() {
 	p.mutex.Lock()
 	defer p.mutex.Unlock()
-	p.retrying.Lock()
-	defer p.retrying.Unlock()
-	p.runner.watchdog.close()
-	p.release()
-	p.runner.reporter.problems.set(p, ReasonStopped, "")
+	if p.stop != nil {
+		p.stop()
+		p.stop = nil
+	}
 }

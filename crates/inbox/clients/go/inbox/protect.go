@@ -11,22 +11,30 @@ import (
 // protect runs the application's code, and turns a panic or a call of runtime.Goexit into an error. Only a goroutine
 // of its own can contain the latter.
 func protect(name string, call func() error) error {
+	return <-startProtected(name, call, func(error) {})
+}
+
+// startProtected is like protect, but does not wait. The goroutine passes the error to cleanUp before it sends it.
+func startProtected(name string, call func() error, cleanUp func(error)) <-chan error {
 	result := make(chan error, 1)
 	go func() {
+		var err error
 		returned := false
+		defer func() { result <- err }()
 		defer func() {
 			if !returned {
 				value := recover()
 				if value == nil {
 					value = "runtime.Goexit was called"
 				}
-				result <- &panicError{name, value, string(debug.Stack())}
+				err = &panicError{name, value, string(debug.Stack())}
 			}
+			cleanUp(err)
 		}()
-		result <- inspectable(call())
+		err = inspectable(call())
 		returned = true
 	}()
-	return <-result
+	return result
 }
 
 // inspectable replaces an error that the library cannot examine safely, such as a nil pointer whose methods panic.

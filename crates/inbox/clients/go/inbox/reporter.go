@@ -135,10 +135,6 @@ func (r *reporter) logResult(j *job) {
 		r.log(slog.LevelWarn, j, "waiting for a lock", "error", res.err)
 	case kindWorn:
 		r.log(slog.LevelWarn, j, "delivered many times, so it is deferred before the broker drops it")
-	case kindUnattended:
-		if !j.done() {
-			r.log(slog.LevelWarn, j, "kept in this process, because RunDue has not been called", errorAttributes(cause.err)...)
-		}
 	case kindRetrying, kindBlocked:
 		switch {
 		case cause.err == nil:

@@ -37,19 +37,19 @@ const (
 	kindPoison      kind = "poison"      // The handler returned ErrPoison or ended the transaction.
 	kindConflict    kind = "conflict"    // A serialization failure or a deadlock occurred.
 	kindLost        kind = "lost"        // The handler lost its connection.
+	kindTimeout     kind = "timed_out"   // The handler has exceeded its time limit.
 	kindInterrupted kind = "interrupted" // A shutdown has ended a retry.
 )
 
 // Storing has ended.
 const (
-	kindHandled    kind = "handled"  // The message is completed, so there is nothing to store.
-	kindRetrying   kind = "retrying" // This and the next two are the states of a deferred message.
-	kindBlocked    kind = "blocked"
-	kindStopped    kind = "stopped"
-	kindHold       kind = "hold"       // Nothing was stored, because the aggregate is catching up.
-	kindFull       kind = "full"       // The deferred messages are at their limit.
-	kindLocked     kind = "locked"     // Another transaction has locked the aggregate.
-	kindUnattended kind = "unattended" // Nothing was stored, because nothing would retry it.
+	kindHandled  kind = "handled"  // The message is completed, so there is nothing to store.
+	kindRetrying kind = "retrying" // This and the next two are the states of a deferred message.
+	kindBlocked  kind = "blocked"
+	kindStopped  kind = "stopped"
+	kindHold     kind = "hold"   // Nothing was stored, because the aggregate is catching up.
+	kindFull     kind = "full"   // The deferred messages are at their limit.
+	kindLocked   kind = "locked" // Another transaction has locked the aggregate.
 )
 
 // An attempt or a step could not use the database.

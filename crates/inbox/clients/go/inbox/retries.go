@@ -73,9 +73,7 @@ func (r *retries[T]) take(ctx context.Context) (*taken, error) {
 		}
 		r.gate.leave(alone)
 		switch alone = t.Verdict == "alone"; t.Verdict {
-		case "alone", "again":
-		case "slow":
-			r.watchdog.lookForFrozen(ctx)
+		case "alone", "again", "slow":
 		default:
 			return nil, nil
 		}

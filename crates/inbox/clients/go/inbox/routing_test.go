@@ -46,7 +46,7 @@ func expectRoutes(t *testing.T, text, expected string) *pgx.ConnConfig {
 
 func TestSQLAsksAboutACommitInATransaction(t *testing.T) {
 	pool := stdlib.OpenDB(*expectRoutes(t, "pg_xact_status", "transaction"))
-	processor := processorIn(t, inbox.SQL(pool), retrying)
+	processor := processorIn(t, inbox.SQL(pool), storing)
 	equal(t, must(processor.Process(ctx, numbered("a", 1), doNothing)), inbox.Process)
 	equal(t, must(processor.Process(ctx, numbered("a", 1), doNothing)), inbox.Duplicate)
 	equal(t, pool.Close(), nil)

@@ -44,7 +44,9 @@ func newRunner[T any](inbox Inbox, database transactor[T], config Options) (*run
 	if config.Partitions > 0 && len(config.partition(config.Partitions)) > 255 {
 		return nil, errors.New("the setting Queue must leave room for a partition's number within 255 bytes")
 	}
-	attended := config.RetryFor > 0
+	if config.HandlerTimeout < 0 || config.HandlerTimeout > longestTimeout {
+		return nil, errors.New("the setting HandlerTimeout must be positive, and at most 24 days")
+	}
 	config = config.withDefaults()
 	c := &calls{inbox: inbox, config: config}
 	_, c.ownPool = any(database).(*pool)
@@ -52,10 +54,9 @@ func newRunner[T any](inbox Inbox, database transactor[T], config Options) (*run
 		return transactAndProve(ctx, c, database, func(_ T, t *watch) error { return work(t) })
 	}
 	r := &runner[T]{calls: c, reporter: newReporter(inbox.Consumer, config)}
-	c.watchdog = newWatchdog(c, &r.reporter.problems)
+	c.supervisor = newSupervisor(c, &r.reporter.problems)
 	r.policy, r.retries = &policy{attempts: config.Attempts}, &retries[T]{r}
 	r.deferrals = &deferrals{calls: c, queue: cmp.Or(config.Queue, inbox.Source)}
-	r.deferrals.attended.Store(attended)
 	r.attempt = &attempt[T]{calls: c, database: database, store: r.deferrals, reporter: r.reporter}
 	return r, nil
 }
@@ -65,11 +66,7 @@ func (r *runner[T]) warnOfStranded(ctx context.Context) {
 	if r.lookedForStranded.Swap(true) {
 		return
 	}
-	var queue *string
-	if r.deferrals.attended.Load() {
-		queue = &r.deferrals.queue
-	}
-	switch warning, err := r.fetch(ctx, "select postrider.inbox_stranded($1, $2)", r.inbox.Consumer, queue); {
+	switch warning, err := r.fetch(ctx, "select postrider.inbox_stranded($1, $2)", r.inbox.Consumer, r.deferrals.queue); {
 	case warning != "":
 		r.config.Logger.Warn(warning)
 	case isUnreachable(err):
@@ -102,6 +99,17 @@ func (r *runner[T]) decide(j *job, res result) {
 	j.step = r.policy.next(j.step, &j.history, res)
 	j.due = time.Now().Add(jittered(j.step.pause))
 	r.reporter.report(j)
+}
+
+// awaitShutdown reports the end of the consumer, and waits for its tasks, whose context has ended.
+func (r *runner[T]) awaitShutdown(tasks ...<-chan struct{}) {
+	r.reporter.problems.set(r, ReasonStopped, "")
+	for _, ended := range tasks {
+		select {
+		case <-ended:
+		case <-r.supervisor.whenOverdue():
+		}
+	}
 }
 
 // abandon gives up unfinished jobs, so that a shutdown is not counted as a crash. It works after ctx has ended.

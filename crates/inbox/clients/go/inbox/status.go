@@ -23,6 +23,7 @@ const (
 	ReasonBroker   = "broker"   // It cannot connect to RabbitMQ or consume from the queue.
 	ReasonDatabase = "database" // It cannot use the database or the inbox.
 	ReasonFull     = "full"     // Its deferred messages have reached their limit.
+	ReasonStuck    = "stuck"    // Many calls of the handler have not returned after their time limit.
 	ReasonStopped  = "stopped"  // It has ended.
 )
 
@@ -41,7 +42,7 @@ func (h *Health) Status() Status {
 }
 
 // If there are several problems, the reason that comes first here is reported.
-var precedence = []string{ReasonStopped, ReasonDatabase, ReasonBroker, ReasonStarting, ReasonFull}
+var precedence = []string{ReasonStopped, ReasonDatabase, ReasonBroker, ReasonStarting, ReasonFull, ReasonStuck}
 
 // problems tracks what keeps a consumer from working. Each problem has an owner, such as a job or the subscription,
 // which keeps trying and clears the problem when it succeeds.

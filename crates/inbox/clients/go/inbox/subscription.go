@@ -17,6 +17,8 @@ type subscription struct {
 	arrivals chan *job // A nil job says that RabbitMQ has stopped delivering from a queue.
 	closed   chan *amqp.Error
 	over     chan struct{}
+
+	isTested, countsAll bool // Whether link.countsAll has been called, and its result.
 }
 
 // subscribe connects and subscribes. With ifUnattended, it returns errResigned unless the queue has no consumer.

@@ -42,7 +42,7 @@ type record struct {
 	failure *jobResult // Of a handler.
 
 	handlers       int  // How many have been called.
-	failedByItself bool // The failure is not the result of an abort by the watchdog, even if one has followed.
+	failedByItself bool // The failure is not the result of an abort, even if one has followed.
 }
 
 // suspect is whom an error of a statement or of the commit concerns from now on.
@@ -65,10 +65,11 @@ func (r *record) reach(jobs []*job, index int) {
 
 // failureCounts reports whether the failure is its job's result. Otherwise an earlier handler may have caused it.
 //
-// A handler that has ended the transaction must not run again, and a conflict costs no attempt anyway.
+// A handler that has ended the transaction or exceeded its time must not run again at once, and a conflict costs no
+// attempt anyway.
 func (r *record) failureCounts() bool {
 	failed := r.failure.result
-	return r.handlers <= 1 || errors.Is(failed.err, errEnded) || failed.kind == kindConflict
+	return r.handlers <= 1 || errors.Is(failed.err, errEnded) || failed.kind == kindConflict || failed.kind == kindTimeout
 }
 
 // handleAll handles the first job, which has been claimed, and then claims and handles one job after another.
@@ -106,6 +107,7 @@ func (r *record) handleAll(t *watch, inbox Inbox, from *origin, jobs []*job, han
 		if r.claimed[i].result.kind == kindProcess {
 			r.handlers++
 			if err := handle(j); err != nil {
+				r.failedByItself = true
 				return r.fail(t, j, err)
 			}
 			r.suspect = max(r.suspect, suspectHandler)
@@ -125,7 +127,7 @@ func (r *record) handleAll(t *watch, inbox Inbox, from *origin, jobs []*job, han
 // afterStatement blames the preceding handler for the errors that show that it broke or ended the transaction.
 func (r *record) afterStatement(t *watch, err error) error {
 	last := r.claimed[len(r.claimed)-1]
-	if err != nil && last.result.kind == kindProcess && slices.Contains([]string{"", "25P02", "34000"}, sqlstate(err)) {
+	if err != nil && last.result.kind == kindProcess && slices.Contains([]string{"", "25P02", "25P03", "34000"}, sqlstate(err)) {
 		return r.fail(t, last.job, err)
 	}
 	return err
@@ -133,7 +135,11 @@ func (r *record) afterStatement(t *watch, err error) error {
 
 // fail records a handler's failure, after examining the state in which it left the transaction.
 func (r *record) fail(t *watch, j *job, failure error) error {
-	r.failure = &jobResult{j, afterHandler(failure, true)} // This stands if the driver panics in the examination.
+	r.failure = &jobResult{j, t.supervisor.afterHandler(failure, true)} // This stands if the driver panics in the examination.
+	if r.failure.result.kind == kindTimeout {
+		r.failedByItself = true
+		return errRollback
+	}
 	examine := examineGuard
 	if r.oneCall {
 		examine = checkGuard
@@ -148,18 +154,18 @@ func (r *record) fail(t *watch, j *job, failure error) error {
 	// database/sql also ends a transaction whose context has ended.
 	case slices.Contains(gone, code), errors.Is(err, sql.ErrTxDone) && t.Err() == nil:
 		r.failedByItself = true
-		r.failure = &jobResult{j, afterHandler(fmt.Errorf("%w: %w", errEnded, failure), false)}
+		r.failure = &jobResult{j, t.supervisor.afterHandler(fmt.Errorf("%w: %w", errEnded, failure), false)}
 	case err != nil && sqlstate(err) == "" && t.Err() == nil && t.session.isBusy(t):
 		t.update(t.disconnect) // A rollback would have to read the rest of the result first.
 		if !r.failedByItself {
 			failure = errLeftOpen // The handler has returned nil, and the driver has refused the next statement.
 		}
 		r.failedByItself = true
-		r.failure = &jobResult{j, afterHandler(failure, false)}
+		r.failure = &jobResult{j, t.supervisor.afterHandler(failure, false)}
 	default:
 		// pgx also closes the connection when the handler's own deadline passes, which is not an outage.
 		lost := err != nil && !aborted && !errors.Is(failure, context.DeadlineExceeded)
-		r.failure = &jobResult{j, afterHandler(failure, lost)}
+		r.failure = &jobResult{j, t.supervisor.afterHandler(failure, lost)}
 	}
 	return errRollback
 }

@@ -8,47 +8,28 @@ import (
 	"github.com/jackc/pgx/v5"
 )
 
-// watch is what the watchdog knows about one transaction. It is also the context of that transaction.
+// watch is what the supervisor knows about one transaction. It is also the context of that transaction.
 type watch struct {
 	*interruptible
-	watchdog *watchdog
+	supervisor *supervisor
 
-	number         int32 // Marks the session with an advisory lock. The SQL functions call this the process.
-	probe          probe // Zero unless the transaction is the watchdog's own.
-	started        time.Duration
+	isSweep        bool
 	earlierAnswers int64
 	proof          proof
 
-	// The watchdog's mutex guards the other fields.
+	// The supervisor's mutex guards the other fields.
 	phase      phase
-	wait       *wait
-	connecting bool      // The library's pool is connecting, with a time limit for each host.
-	session    session   // Nil until there is a connection.
-	socket     io.Closer // Nil if the driver does not reveal it.
-	backend    *int32    // The same applies to the session's process id.
-	handler    *interruptible
+	since      time.Duration // When the current wait began.
+	connecting bool          // The library's pool is connecting, with a time limit for each host.
+	session    session       // Nil until there is a connection.
+	socket     io.Closer     // Nil if the driver does not reveal it.
+	ticket     string        // Empty unless an acknowledgement can follow the commit.
+	hasEnded   bool          // The server has said so.
 	inTrouble  bool
 	isAborted  bool
+	isTimedOut bool          // Its handler has exceeded the time limit, and may still be using the session.
 	cancelled  time.Duration // For how long it has outlasted its parent context.
 }
-
-// wait is a period without a sign of life. Each sign starts a new one, which makes late observations void.
-type wait struct {
-	since time.Duration
-	seen  []seen // The last two observations.
-}
-
-// probe is the context of one of the watchdog's own transactions.
-type probe struct {
-	context.Context
-	limit   time.Duration
-	isSweep bool
-}
-
-func (t *watch) isProbe() bool { return t.probe.Context != nil }
-
-// isLive reports whether the process still stands behind the transaction.
-func (t *watch) isLive() bool { return !t.isProbe() && !t.isAborted }
 
 type watchKey struct{}
 
@@ -59,10 +40,10 @@ func (t *watch) Value(key any) any {
 	return t.Context.Value(key)
 }
 
-// update changes the fields that the watchdog reads.
+// update changes the fields that the supervisor reads.
 func (t *watch) update(change func()) {
-	t.watchdog.mutex.Lock()
-	defer t.watchdog.mutex.Unlock()
+	t.supervisor.mutex.Lock()
+	defer t.supervisor.mutex.Unlock()
 	change()
 }
 
@@ -81,14 +62,7 @@ func (t *watch) begin(p phase) {
 }
 
 func (t *watch) restartWait() {
-	t.wait = &wait{since: t.watchdog.now}
-}
-
-func (t *watch) noteAnswer() {
-	t.restartWait()
-	if w := t.watchdog; !t.isProbe() {
-		w.answers, w.answeredAt = w.answers+1, w.now
-	}
+	t.since = t.supervisor.now
 }
 
 func (t *watch) setConnecting(connecting bool) {
@@ -102,37 +76,21 @@ func (t *watch) setConnecting(connecting bool) {
 // context. Pass nil before the connection returns to its pool.
 func (t *watch) setConnection(conn *pgx.Conn) {
 	t.update(func() {
-		if t.socket, t.backend = nil, nil; conn != nil {
-			pid := int32(conn.PgConn().PID()) // PgBouncer invents one from 32 random bits.
-			t.socket, t.backend = socketOf(conn), &pid
+		if t.socket = nil; conn != nil {
+			t.socket = socketOf(conn)
 		}
 	})
 }
 
 // runsIn reports whether the transaction's session has this identity.
-func (t *watch) runsIn(identity any) bool {
-	t.watchdog.mutex.Lock()
-	defer t.watchdog.mutex.Unlock()
-	return t.session != nil && t.session.identity() == identity
+func (t *watch) runsIn(identity any) (runs bool) {
+	t.update(func() { runs = t.session != nil && t.session.identity() == identity })
+	return runs
 }
 
-func (t *watch) wasAborted() bool {
-	t.watchdog.mutex.Lock()
-	defer t.watchdog.mutex.Unlock()
-	return t.isAborted
-}
-
-// runHandler calls a handler with a context of its own, which an abort ends only until the handler returns.
-func (t *watch) runHandler(call func(context.Context) error) error {
-	ctx := newInterruptible(t.Context)
-	defer ctx.release()
-	t.update(func() {
-		if t.handler = ctx; t.isAborted {
-			ctx.interrupt()
-		}
-	})
-	t.begin(phaseHandler)
-	return call(ctx)
+func (t *watch) hasTimedOut() (timedOut bool) {
+	t.update(func() { timedOut = t.isTimedOut })
+	return timedOut
 }
 
 func (t *watch) exec(text string, arguments ...any) error {
@@ -146,14 +104,16 @@ func (t *watch) fetch(setup []statement, query statement) (string, error) {
 	return value, t.afterStatement(err)
 }
 
-// fetchWithTicket runs the first query of a transaction whose commit has to be proven. The library's own pool needs no
-// ticket, because it sees the server's answer to the commit.
+// fetchWithTicket runs the first query of a transaction whose commit has to be proven. The library's own pool sees the
+// server's answer to the commit, so it needs the ticket only if that answer is late.
 func (t *watch) fetchWithTicket(setup []statement, query statement) (string, error) {
-	if t.watchdog.ownPool {
-		return t.fetch(setup, query)
-	}
 	answer, err := t.fetch(setup, withTicket(query))
-	return t.proof.takeTicket(answer), err
+	value := t.proof.takeTicket(answer)
+	t.update(func() { t.ticket, t.hasEnded = t.proof.ticket, false })
+	if t.supervisor.ownPool {
+		t.proof.ticket = ""
+	}
+	return value, err
 }
 
 func (t *watch) finish(text string) error {
@@ -164,7 +124,9 @@ func (t *watch) finish(text string) error {
 func (t *watch) afterStatement(err error) error {
 	if err == nil {
 		t.update(func() {
-			if t.noteAnswer(); t.phase == phaseStarting {
+			s := t.supervisor
+			s.answers, s.answeredAt = s.answers+1, s.now
+			if t.restartWait(); t.phase == phaseStarting {
 				t.phase = phaseLibrary
 			}
 		})
@@ -172,23 +134,13 @@ func (t *watch) afterStatement(err error) error {
 	return err
 }
 
-// look notes the signs of life that the driver shows. The caller holds the mutex.
-func (t *watch) look() signs {
-	if t.isAborted || t.phase == phaseStarting {
-		return signs{waiting: waitingYes}
-	}
-	var inHandler *int64
-	if t.phase == phaseHandler {
-		uses := t.uses.Load() + t.handler.uses.Load()
-		inHandler = &uses
-	}
-	s := t.session.look(inHandler)
-	if s.answered {
-		t.noteAnswer()
-	} else if s.sent || (t.phase == phaseHandler && s.waiting == waitingNo) {
-		t.restartWait()
-	}
-	return s
+// timeOut keeps the handler's work from being committed. The handler may be waiting on a dead connection.
+func (t *watch) timeOut() {
+	t.update(func() {
+		t.isTimedOut = true
+		t.disconnect()
+		t.supervisor.startSweep()
+	})
 }
 
 // disconnect gives up the transaction's connection. The caller holds the mutex.
@@ -196,14 +148,12 @@ func (t *watch) disconnect() {
 	if t.socket != nil {
 		_ = t.socket.Close()
 	}
-	t.interrupt()
+	t.interrupt(context.Canceled)
 }
 
 // abort ends the transaction's wait. The caller holds the mutex.
 func (t *watch) abort() {
 	t.isAborted = true
 	t.restartWait()
-	if t.disconnect(); t.handler != nil {
-		t.handler.interrupt()
-	}
+	t.disconnect()
 }

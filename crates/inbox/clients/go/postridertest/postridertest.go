@@ -60,11 +60,10 @@ func Reset(ctx context.Context, db any) error {
 		end if;
 		if to_regclass('postrider.inbox') is not null then
 			delete from postrider.inbox; delete from postrider.inbox_sequence;
-			delete from postrider.inbox_suspect;
 		end if;
 		if to_regclass('postrider.inbox_deferred') is not null then
 			delete from postrider.inbox_deferred; delete from postrider.inbox_discarded_seq;
-			delete from postrider.inbox_usage;
+			delete from postrider.inbox_usage; delete from postrider.inbox_turn;
 		end if;
 	end $$`, nil)
 }
@@ -105,12 +104,7 @@ func DeliverWith(ctx context.Context, databaseURL string, in inbox.Inbox, e Even
 	if err := e.requireFlat(); err != nil {
 		return "", err
 	}
-	processor, err := in.NewProcessorWith(options(databaseURL))
-	if err != nil {
-		return "", err
-	}
-	defer processor.Close()
-	return processor.ProcessOnce(ctx, e.Message, handler)
+	return in.ProcessOnce(ctx, e.Message, handler, options(databaseURL))
 }
 
 // DeliverIn is like [Deliver], but uses the transactions of database/sql or an ORM.
@@ -118,11 +112,7 @@ func DeliverIn[T any](ctx context.Context, database inbox.Database[T], in inbox.
 	if err := e.requireFlat(); err != nil {
 		return "", err
 	}
-	processor, err := inbox.NewProcessorIn(in, database, options(""))
-	if err != nil {
-		return "", err
-	}
-	return processor.ProcessOnce(ctx, e.Message, handler)
+	return inbox.ProcessOnceIn(ctx, in, database, e.Message, handler, options(""))
 }
 
 // requireFlat refuses an event that a relay with the default configuration quarantines for a nested header.

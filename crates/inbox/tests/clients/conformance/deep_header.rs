@@ -1,9 +1,9 @@
-//! A message whose header is too deep for the AMQP client is stored, or stays in its queue if the client fails.
+//! A message whose header is too deep for the AMQP client is stored as invalid.
 
 use std::process::Command;
 
 use anyhow::Result;
-use testenv::{LIMIT, eventually, languages};
+use testenv::languages;
 use tokio::task::spawn_blocking;
 
 use super::side_by_side;
@@ -33,22 +33,16 @@ async fn check(kind: Loop) -> Result<()> {
     let mut publish = Command::new(spawn_blocking(languages::python).await??);
     publish.args(["-c", PUBLISH, env.queue.url(), env.queue.name()]);
     run(publish).await?;
-    let consumer = Subject { kind, mode: Mode::SINGLE }.start(&env).await?;
+    let _consumer = Subject { kind, mode: Mode::SINGLE }.start(&env).await?;
     match kind {
         Loop::TypeScript | Loop::Rust => env.expect_handled("E-1").await,
-        Loop::Python | Loop::Asyncio | Loop::Java => {
+        Loop::Python | Loop::Asyncio | Loop::Go | Loop::Java => {
             env.wait_stored("- stopped invalid").await?;
             assert_eq!(
                 env.text("select encode(body, 'escape') from postrider.inbox_deferred").await?,
                 "body"
             );
             env.expect_handled("").await
-        }
-        Loop::Go => {
-            consumer.wait_line("cannot consume from").await?;
-            drop(consumer);
-            let is_back = async || Ok((env.queue.depth().await? == 1).then_some(()));
-            eventually("the message to be back", LIMIT, is_back).await
         }
     }
 }

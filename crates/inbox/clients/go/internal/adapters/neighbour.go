@@ -11,7 +11,7 @@ import (
 // sharePool sizes the pool, and starts a neighbour that borrows from it. tests/clients/neighbour.rs describes what
 // that prints.
 func sharePool(pool *sql.DB, workers int) {
-	size := 2*max(workers, 1) + 2
+	size := 2*max(workers, 1) + 1
 	pool.SetMaxOpenConns(size)
 	pool.SetMaxIdleConns(size)
 	go func() {

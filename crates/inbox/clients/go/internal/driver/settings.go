@@ -25,13 +25,14 @@ func startOptions() inbox.Options {
 		StatementTimeout: time.Duration(number("STATEMENT_TIMEOUT_MS")) * time.Millisecond,
 	}
 	options := inbox.Options{
-		Config:     config,
-		RetryFor:   time.Duration(number("RETRY_FOR_MS")) * time.Millisecond,
-		Health:     new(inbox.Health),
-		Partitions: number("PARTITIONS"),
-		Workers:    number("WORKERS"),
-		BatchSize:  number("BATCH_SIZE"),
-		BatchWait:  cmp.Or(time.Duration(number("BATCH_WAIT_MS"))*time.Millisecond, -1),
+		Config:         config,
+		RetryFor:       time.Duration(number("RETRY_FOR_MS")) * time.Millisecond,
+		HandlerTimeout: time.Duration(number("HANDLER_TIMEOUT_MS")) * time.Millisecond,
+		Health:         new(inbox.Health),
+		Partitions:     number("PARTITIONS"),
+		Workers:        number("WORKERS"),
+		BatchSize:      number("BATCH_SIZE"),
+		BatchWait:      cmp.Or(time.Duration(number("BATCH_WAIT_MS"))*time.Millisecond, -1),
 		OnOutcome: func(m inbox.Delivery, outcome string, _ time.Duration) {
 			if m.Type != "placed" {
 				fmt.Println("outcome", m.ID, outcome)
