@@ -29,7 +29,7 @@ final class AmqpUrl {
             throw new IllegalArgumentException("an AMQP URL has one host: separate complete URLs with commas");
         }
         var address = UrlParts.address(parts.hosts());
-        var factory = new ConnectionFactory();
+        var factory = new TolerantFactory();
         factory.setHost(address.host().isEmpty() ? ConnectionFactory.DEFAULT_HOST : address.host());
         factory.setPort(UrlParts.port(address.port(), isTls ? 5671 : 5672));
         factory.setUsername(Objects.toString(parts.user(), ConnectionFactory.DEFAULT_USER));

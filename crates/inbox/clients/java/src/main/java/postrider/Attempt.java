@@ -9,7 +9,11 @@ import java.time.Duration;
 import java.util.HexFormat;
 import java.util.List;
 import java.util.UUID;
+import java.util.concurrent.TimeoutException;
+import java.util.concurrent.atomic.AtomicBoolean;
 import java.util.function.BooleanSupplier;
+import java.util.function.Consumer;
+import java.util.function.Predicate;
 import java.util.stream.IntStream;
 import postrider.Progress.JobResult;
 import postrider.Progress.Rollback;
@@ -59,6 +63,11 @@ final class Attempt {
         this.reporter = reporter;
     }
 
+    /** Whether a retry must not run beside any other call for this queue, in any process. */
+    boolean takesTurns() {
+        return isSerial && !options.isConcurrent;
+    }
+
     /** Throws unless the database accepts a claim. The trial claim is rolled back. */
     void check() throws Exception {
         tryClaim("");
@@ -67,14 +76,27 @@ final class Attempt {
     /**
      * Returns the results of the jobs that were committed, or that of the one that has failed. A job has no result if
      * it was not reached, or was rolled back for a shutdown or for another job.
+     *
+     * <p>If a handler is still running at its time limit, another thread offers the results to {@code atLimit}. If that
+     * accepts them, this throws {@link Crew.Replaced} when the handler returns.
      */
-    List<JobResult> run(List<Job> jobs, Handler handler, boolean mayDefer) throws InterruptedException {
+    List<JobResult> run(List<Job> jobs, Handler handler, Predicate<List<JobResult>> atLimit)
+            throws InterruptedException {
         var first = jobs.getFirst();
         long started = System.nanoTime();
-        var progress = new Progress();
+        var progress = new Progress(options);
+        var isReplaced = new AtomicBoolean();
         List<JobResult> results;
         try {
-            results = handle(jobs, handler, mayDefer, progress);
+            results = handle(jobs, handler, progress, late -> {
+                jobs.forEach(job -> job.nanos = options.handlerTimeout.toNanos());
+                isReplaced.set(atLimit.test(progress.afterTimeout(late)));
+            });
+        } catch (Calls.TimedOut late) {
+            if (isReplaced.get()) {
+                throw new Crew.Replaced();
+            }
+            results = progress.afterTimeout(late.getCause());
         } catch (Exception error) {
             results = List.of(new JobResult(first, beforeHandler(error)));
         }
@@ -93,13 +115,13 @@ final class Attempt {
         return results;
     }
 
-    /** Claims, handles and commits. Throws if it has not reached a handler, or was interrupted. */
-    private List<JobResult> handle(List<Job> jobs, Handler handler, boolean mayDefer, Progress progress)
-            throws Exception {
+    /** Claims, handles and commits. Throws if it has not reached a handler, was interrupted or has timed out. */
+    private List<JobResult> handle(List<Job> jobs, Handler handler, Progress progress,
+            Consumer<TimeoutException> onTimeout) throws Exception {
         var first = jobs.getFirst();
         var claim = claim(first);
         if (first.message.redelivered() && first.taken == null && !first.noted) {
-            if (mayDefer && first.message.deliveryCount() >= WORN_DELIVERIES) {
+            if (first.message.deliveryCount() >= WORN_DELIVERIES) {
                 return List.of(new JobResult(first, new Result(Kind.WORN, WORN, null)));
             }
             var refusal = notes.noteStart(first, claim, first.isAlone());
@@ -117,8 +139,11 @@ final class Attempt {
                 if (isStopping.getAsBoolean()) {
                     throw new Rollback(); // This worker has been waiting for a connection or a lock.
                 }
-                progress.handleAll(connection, watch, calls, this::claim, jobs, observed, isStopping);
+                progress.handleAll(connection, watch, calls, this::claim, jobs, observed, isStopping,
+                        () -> onTimeout.accept(watch.timeout()));
             });
+        } catch (Calls.TimedOut late) {
+            throw late;
         } catch (Calls.Silence | Calls.Crowded | Proof.UnknownOutcome outage) {
             if (!progress.failureOutranksOutage()) {
                 throw outage;
@@ -166,7 +191,7 @@ final class Attempt {
 
     /** Throws {@link RejectedException} if the message cannot be claimed. */
     private Claim claim(Job job) {
-        var claim = Claim.of(inbox, job.message, new Claim.Origin(queue, isSerial && !options.isConcurrent));
+        var claim = Claim.of(inbox, job.message, new Claim.Origin(queue, takesTurns()));
         return job.taken == null ? claim : claim.forRetry(job.taken);
     }
 
@@ -174,14 +199,14 @@ final class Attempt {
     private void tryClaim(String prelude) throws Exception {
         var message = new Message(UUID.randomUUID().toString(), new byte[0]);
         var trial = Claim.of(inbox, message, new Claim.Origin(queue, false));
-        transact(trial, new Progress(), prelude, (connection, watch) -> {
+        transact(trial, new Progress(options), prelude, (connection, watch) -> {
             throw new Rollback();
         });
     }
 
     /** Runs the statements of the prelude, the claim and the work in a transaction. Returns whether it committed. */
     private boolean transact(Claim claim, Progress progress, String prelude, Calls.Work work) throws Exception {
-        var setup = calls.setup(false, 0) + prelude + Progress.GUARD;
+        var setup = Setup.forHandler(options) + prelude + Progress.GUARD;
         try {
             calls.transact((connection, watch) -> {
                 var verdict = calls.startWithTicket(connection, watch, setup, claim.query().onSupportedInbox())[0];
@@ -235,9 +260,6 @@ final class Attempt {
 
     /** Tells a lock on one message from a problem of the whole inbox, such as a locked table. */
     private boolean acceptsOtherClaims() throws InterruptedException {
-        if (calls.watchdog.heartbeats.hasAbandoned()) {
-            return false; // The lock may belong to one of our own dead connections, which is part of an outage.
-        }
         try {
             tryClaim("set local statement_timeout = '3s';");
             return true;

@@ -2,21 +2,20 @@ package postrider;
 
 import java.sql.Connection;
 import java.sql.SQLException;
+import java.util.concurrent.TimeoutException;
 import java.util.concurrent.atomic.AtomicReference;
 import javax.sql.DataSource;
 import org.postgresql.PGConnection;
 import postrider.Judge.Phase;
 
 /**
- * Runs the transactions of a processor, each under the watchdog's deadlines, and proves each commit that leads to an
+ * Runs the transactions of a processor, each under its deadlines, and proves each commit that leads to an
  * acknowledgement. It is thread-safe.
  */
 final class Calls {
     /** What a standby answers to the library's statements. */
     private static final String STANDBY = "25006|0A000|55000";
     private static final int VALIDATION_SECONDS = 3;
-    /** If the connection of a short call dies before the commit, the server must release the locks by itself. */
-    private static final int IDLE_MILLIS = 20_000;
 
     /** The database has stopped answering. This is an outage, even if a handler was running. */
     static final class Silence extends SQLException {
@@ -36,32 +35,43 @@ final class Calls {
         }
     }
 
+    /** The application's code has exceeded its time limit, so its connection was closed. */
+    static final class TimedOut extends SQLException {
+        private static final long serialVersionUID = 1;
+
+        TimedOut(TimeoutException cause) {
+            super(cause);
+        }
+    }
+
     /** The statements of a transaction. The first must tell the watch of its answer, as {@link #start} does. */
     interface Work {
         void run(Connection database, Watch watch) throws Exception;
     }
 
     final Transactions transactions;
-    final Watchdog watchdog;
+    final Deadlines deadlines;
 
     private final Options options;
 
     Calls(Transactions transactions, Options options) {
         this.transactions = transactions;
         this.options = options;
-        this.watchdog = new Watchdog(this, options);
+        this.deadlines = new Deadlines(this, options);
     }
 
     /** Runs a query in a READ COMMITTED transaction of its own. */
     String[] call(Query query) throws Exception {
-        return call(query, false);
+        var row = new AtomicReference<String[]>();
+        runInAdapter((database, watch) -> row.set(start(database, watch, Setup.forCall(options, false), query)));
+        return row.get();
     }
 
     /** Like {@link #call}, for a query that an acknowledgement can follow. */
     String[] callWithProof(Query query) throws Exception {
         var row = new AtomicReference<String[]>();
         transact((database, watch) -> {
-            row.set(startWithTicket(database, watch, setup(true, IDLE_MILLIS), query));
+            row.set(startWithTicket(database, watch, Setup.forCall(options, true), query));
             if (commitsItself()) {
                 finish(database, watch, "select 1");
             }
@@ -74,25 +84,9 @@ final class Calls {
         return Tracing.unsampled(() -> call(query));
     }
 
-    /** Like {@link #poll}, for the watchdog's own queries. */
-    String[] heartbeat(Query query) throws Exception {
-        return Tracing.unsampled(() -> call(query, true));
-    }
-
-    /**
-     * Overrides the role's defaults, locally so that a pooler can be used. The one parameter is the number of the
-     * transaction's watch.
-     */
-    String setup(boolean inReadCommitted, int idleTimeoutMillis) {
-        return "set transaction " + (inReadCommitted ? "isolation level read committed " : "") + "read write;"
-                + " set local statement_timeout = " + options.statementTimeoutMillis + "; set local lock_timeout = 0;"
-                + " set local idle_in_transaction_session_timeout = " + idleTimeoutMillis + ";"
-                + " select pg_advisory_xact_lock_shared(1886352244, ?);";
-    }
-
-    /** Runs a transaction's first query, in one round trip with statements that begin with those of {@link #setup}. */
+    /** Runs a transaction's first query, in one round trip with statements that begin with those of {@link Setup}. */
     private static String[] start(Connection database, Watch watch, String setup, Query query) throws SQLException {
-        var row = query.after(setup, watch.number).fetchFromPrimary(database);
+        var row = query.after(setup).fetchFromPrimary(database);
         watch.answered();
         watch.begin(Phase.LIBRARY);
         return row;
@@ -100,9 +94,6 @@ final class Calls {
 
     /** Like {@link #start}, for a transaction whose commit has to be proven. */
     String[] startWithTicket(Connection database, Watch watch, String setup, Query query) throws SQLException {
-        if (commitsItself()) {
-            return start(database, watch, setup, query);
-        }
         return watch.proof.takeTicket(start(database, watch, setup, Proof.withTicket(query)));
     }
 
@@ -112,6 +103,7 @@ final class Calls {
         // Any statement fails in an aborted transaction, and the server then skips the commit.
         // The driver sends nothing for the pool's own commit() if the transaction has already ended.
         Query.execute(database, commitsItself() ? statement + "; commit" : statement);
+        watch.answered();
     }
 
     /**
@@ -119,8 +111,8 @@ final class Calls {
      * only when the server has confirmed the commit.
      */
     void transact(Work work) throws Exception {
-        var proof = runInAdapter(work, false).proof;
-        if (proof.isNeeded()) {
+        var proof = runInAdapter(work).proof;
+        if (proof.isNeeded() && !commitsItself()) {
             proof.accept(askAbout(proof));
         }
     }
@@ -134,25 +126,14 @@ final class Calls {
         }
     }
 
+    /** Closes the library's own idle connections. */
     void close() {
-        watchdog.heartbeats.close();
-        closeOwnConnections();
-    }
-
-    void closeOwnConnections() {
         if (transactions instanceof Pool pool) {
             pool.close();
         }
     }
 
-    private String[] call(Query query, boolean isHeartbeat) throws Exception {
-        var row = new AtomicReference<String[]>();
-        var setup = setup(true, IDLE_MILLIS);
-        runInAdapter((database, watch) -> row.set(start(database, watch, setup, query)), isHeartbeat);
-        return row.get();
-    }
-
-    /** Whether the library sends the COMMIT, and so needs no ticket. */
+    /** Whether the library sends the COMMIT, and so needs no question after it. */
     private boolean commitsItself() {
         return transactions instanceof Pool;
     }
@@ -164,7 +145,7 @@ final class Calls {
             runInAdapter((database, watch) -> {
                 answer.set(proof.ask(database));
                 watch.answered();
-            }, false);
+            });
         } catch (Crowded crowded) {
             throw crowded;
         } catch (Exception error) {
@@ -173,20 +154,26 @@ final class Calls {
         return answer.get();
     }
 
-    private Watch runInAdapter(Work work, boolean isHeartbeat) throws Exception {
-        var watch = watchdog.begin(isHeartbeat);
+    private Watch runInAdapter(Work work) throws Exception {
+        var watch = deadlines.begin();
         var watched = new WatchedWork(work, watch);
         try {
             CurrentCommit.run(transactions, watched);
             watched.requireFinished();
+            if (watch.timeout() != null) {
+                throw watch.timeout(); // The adapter has hidden the failure of its commit.
+            }
             return watch;
         } catch (Throwable thrown) {
-            var error = watch.isAborted() ? new Silence(watchdog.silence()) : Callbacks.asException(thrown);
+            if (watch.timeout() != null) {
+                throw new TimedOut(watch.timeout());
+            }
+            var error = watch.isAborted() ? new Silence(deadlines.silence()) : Callbacks.asException(thrown);
             boolean isCrowded =
-                    watch.phase() == Phase.STARTING && Query.isAboutTheConnection(error) && watchdog.isAnswered(watch);
+                    watch.phase() == Phase.STARTING && Query.isAboutTheConnection(error) && deadlines.isAnswered(watch);
             throw isCrowded ? new Crowded(error) : error;
         } finally {
-            watchdog.end(watch);
+            deadlines.end(watch);
         }
     }
 
@@ -194,8 +181,8 @@ final class Calls {
         watch.attach(database);
         // The library's own idle connections are closed after a failure, but those of another pool may be dead.
         boolean isOwn = transactions instanceof Pool && database instanceof PGConnection;
-        if (!isOwn && watchdog.distrustsConnections() && !database.isValid(VALIDATION_SECONDS)) {
-            watchdog.distrustConnections();
+        if (!isOwn && deadlines.distrustsConnections() && !database.isValid(VALIDATION_SECONDS)) {
+            deadlines.distrustConnections();
             watch.closeSocket();
             throw new Silence("a connection from the pool does not answer");
         }
@@ -203,8 +190,7 @@ final class Calls {
             work.run(database, watch);
             watch.begin(Phase.COMMIT);
         } catch (SQLException error) {
-            boolean isFirst = watch.phase() == Phase.STARTING || watch.isHeartbeat;
-            if (isFirst && Query.sqlState(error).matches(STANDBY)) {
+            if (watch.phase() == Phase.STARTING && Query.sqlState(error).matches(STANDBY)) {
                 watch.closeSocket();
                 discardIdleConnections();
             }
@@ -238,15 +224,32 @@ final class Calls {
         }
 
         @Override
-        public void confirm(Connection database, DataSource source) throws SQLException {
-            if (!isFinished || database != watch.connection) {
-                return; // A handler or a hook has used the adapter for a transaction of its own.
+        public void beforeHooks(Connection database) {
+            if (isOwn(database)) {
+                watch.beginHooks();
             }
+        }
+
+        @Override
+        public void afterHooks(Connection database) {
+            if (isOwn(database) && watch.endHandler()) {
+                watch.closeIfCopying();
+                watch.begin(Phase.COMMIT);
+            }
+        }
+
+        @Override
+        public void confirm(Connection database, DataSource source) throws SQLException {
+            if (!isOwn(database)) {
+                return;
+            } else if (watch.timeout() != null) {
+                throw new TimedOut(watch.timeout());
+            }
+            watch.answered();
             if (watch.proof.isNeeded()) {
-                watch.answered();
                 watch.proof.accept(askQuickly(database, source));
             }
-            watchdog.end(watch); // The hooks may take any time.
+            watch.begin(Phase.HOOKS);
         }
 
         void requireFinished() throws Throwable {
@@ -255,6 +258,11 @@ final class Calls {
             } else if (!isFinished) {
                 throw new SQLException("Transactions.run has returned without running its work", "25000");
             }
+        }
+
+        /** A handler or a hook can use the adapter for a transaction of its own. */
+        private boolean isOwn(Connection database) {
+            return isFinished && database == watch.connection;
         }
 
         private String askQuickly(Connection database, DataSource source) throws Proof.UnknownOutcome {

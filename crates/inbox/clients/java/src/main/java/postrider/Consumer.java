@@ -2,6 +2,7 @@ package postrider;
 
 import com.rabbitmq.client.ConnectionFactory;
 import java.time.Duration;
+import java.time.temporal.ChronoUnit;
 import java.util.List;
 import java.util.Objects;
 import java.util.concurrent.CountDownLatch;
@@ -20,18 +21,18 @@ import java.util.function.BiConsumer;
 public final class Consumer {
     /** It depends on no other option, because a change can reorder messages during a deployment. */
     private static final int DEFAULT_PREFETCH = 64;
-    /** How often an idle worker checks the subscription. */
-    private static final Duration IDLE_WAIT = Duration.ofMillis(250);
+    /** The loop is not ready once this many more calls are stuck than it has workers. */
+    private static final int SPARE_STUCK_CALLS = 8;
+    private static final Duration FOREVER = ChronoUnit.FOREVER.getDuration();
 
     private final Processor processor;
     private final Runner runner;
     private final Health health;
     private final Broker broker;
     private final String queue;
-    private final CountDownLatch stopping = new CountDownLatch(1);
     private final ReentrantLock running = new ReentrantLock();
-    private volatile Scheduler scheduler;
-    private volatile Retries retries;
+    private volatile boolean isStopping;
+    private volatile Run current;
     private int partitions;
     private int prefetch = DEFAULT_PREFETCH;
     private int workers = 1;
@@ -42,7 +43,7 @@ public final class Consumer {
     /**
      * Whether the loop is subscribed and able to handle messages.
      *
-     * @param reason null when ready, and otherwise starting, broker, database, full or stopped
+     * @param reason null when ready, and otherwise starting, broker, database, full, stuck or stopped
      * @param detail the server's message without passwords, or empty
      */
     public record Status(boolean ready, String reason, String detail) {
@@ -70,7 +71,6 @@ public final class Consumer {
         this.broker = new Broker(factories);
         this.queue = queue;
         this.runner = processor.runner.forQueue(queue);
-        runner.isLoop = true;
         this.health = runner.reporter.health;
         health.set(broker, "starting", "");
         health.logReconnections();
@@ -129,44 +129,36 @@ public final class Consumer {
 
     /**
      * Handles each message once, and each aggregate in order, until {@link #stop} is called or this thread is
-     * interrupted. Then closes the processor. A single worker is this thread. Several workers, and retries, have
-     * threads of their own.
+     * interrupted. Then closes the processor. Several workers, and retries, have threads of their own.
+     *
+     * <p>A single worker is this thread. If its handler hangs beyond the {@linkplain Processor#handlerTimeout time
+     * limit}, another thread works in its place meanwhile, but this method cannot return.
      */
     public void run(Handler handler) throws InterruptedException {
+        processor.requireHandler(handler);
         runner.attempt.isSerial = workers == 1;
-        runner.attempt.isStopping = () -> stopping.getCount() == 0 || Workers.isCancelled();
-        Watchdog.Listener listener = this::onDatabaseProblem;
+        runner.attempt.isStopping = () -> isStopping || Workers.isCancelled();
         running.lock();
-        var outer = Workers.setShutdown(() -> stopping.getCount() == 0);
-        try (processor) {
-            health.set(broker, "starting", "");
-            // An earlier run may have been interrupted.
-            runner.reporter.databaseWorks();
-            health.clear(this);
-            health.clear(runner.calls.watchdog);
-            runner.calls.watchdog.listeners.add(listener);
-            runner.reporter.reportTo(runner.reporter.metrics());
-            var due = new Retries(runner);
-            retries = due;
-            Workers.runBeside(() -> consumeUntilStopped(handler, due), "postrider-retry-worker",
-                    workers, () -> retry(handler, due), due::stop);
+        try {
+            var run = new Run(handler);
+            current = run;
+            run.execute();
         } finally {
-            Workers.setShutdown(outer);
-            runner.calls.watchdog.listeners.remove(listener);
-            health.set(this, "stopped", "");
             running.unlock();
         }
     }
 
     /**
-     * Lets running handlers finish, and waits up to 30 seconds for {@link #run} to return, unless a handler calls it.
+     * Lets running handlers finish, and waits up to 30 seconds for the loop to end, unless a handler calls it. It does
+     * not wait for a call that has timed out.
      */
     public void stop() {
         beginStop();
         // Without a limit, a handler that calls System.exit would wait for a shutdown hook that waits for it.
+        var run = current;
         try {
-            if (!Workers.isWorker() && running.tryLock(30, TimeUnit.SECONDS)) {
-                running.unlock();
+            if (run != null && !Workers.isWorker() && !running.isHeldByCurrentThread()) {
+                run.ended.await(30, TimeUnit.SECONDS);
             }
         } catch (InterruptedException interrupt) {
             Thread.currentThread().interrupt();
@@ -175,90 +167,105 @@ public final class Consumer {
 
     private void beginStop() {
         health.set(this, "stopped", "");
-        stopping.countDown();
-        if (scheduler != null) {
-            scheduler.stop();
+        isStopping = true;
+        var run = current;
+        if (run != null) {
+            run.stop();
         }
-        if (retries != null) {
+    }
+
+    /** One call of {@link #run}. A background thread ends it, because the caller may be stuck in a handler. */
+    private final class Run implements Deadlines.Listener {
+        private final CountDownLatch ended = new CountDownLatch(1);
+        private final Deadlines deadlines = runner.calls.deadlines;
+        private final Deliveries deliveries;
+        private final Retries retries;
+
+        Run(Handler handler) {
+            var queues = new Queues(queue, partitions, prefetch);
+            var jobs = new Scheduler(workers, batchSize, batchWait, queues.prefetch);
+            var intake = new Intake(runner, processor.options, broker, queues, jobs);
+            deliveries = new Deliveries(runner, handler, intake, jobs, onSettled, () -> isStopping);
+            // The loop must not go on deferring messages that nobody retries.
+            retries = new Retries(runner, handler, this::closeSpareConnections, this::stop);
+        }
+
+        void execute() throws InterruptedException {
+            health.set(broker, "starting", "");
+            // An earlier run may have been interrupted.
+            runner.reporter.databaseWorks();
+            List.of(Consumer.this, deadlines, runner).forEach(health::clear);
+            runner.reporter.reportTo(runner.reporter.metrics());
+            deadlines.listeners.add(this);
+            if (isStopping) {
+                stop();
+            }
+            retries.crew.start(workers);
+            Runnable endInBackground = () -> Background.THREADS.execute(this::end);
+            try {
+                if (workers == 1) {
+                    deliveries.crew.workHere(endInBackground); // The handler may need the caller's thread-local values.
+                } else {
+                    deliveries.crew.start(workers);
+                    endInBackground.run();
+                }
+                ended.await();
+            } finally {
+                stop();
+                deliveries.crew.cancel();
+                retries.crew.cancel();
+                ended.await();
+            }
+            deliveries.crew.throwFailure();
+            retries.crew.throwFailure();
+        }
+
+        void stop() {
+            deliveries.stop();
             retries.stop();
         }
-    }
 
-    private void retry(Handler handler, Retries due) throws InterruptedException {
-        try {
-            due.work(handler, workers);
-        } catch (InterruptedException | RuntimeException | Error error) {
-            // The loop must not go on deferring messages that nobody retries.
-            if (!due.isStopped()) {
-                beginStop();
-            }
-            throw error;
-        }
-    }
-
-    private void consumeUntilStopped(Handler handler, Retries due) throws InterruptedException {
-        var queues = new Queues(queue, partitions, prefetch);
-        var jobs = new Scheduler(workers, batchSize, batchWait, queues.prefetch);
-        var intake = new Intake(runner, processor.options, broker, queues, jobs);
-        scheduler = jobs;
-        if (stopping.getCount() == 0) {
-            jobs.stop();
-        }
-        try {
-            Workers.Work work = () -> work(intake, jobs, handler);
-            if (workers == 1) {
-                work.run(); // The handler may depend on the caller's thread-local values.
+        @Override
+        public void onProblem(String problem) {
+            if (problem == null) {
+                health.clear(deadlines);
             } else {
-                Workers.runBeside(() -> {}, "postrider-worker", workers, work, jobs::stop);
+                health.setBackdated(deadlines, problem, processor.options.deadline());
             }
-        } finally {
-            intake.flush();
-            runner.abandon(jobs.remaining());
-            intake.close();
         }
-        due.stop();
-    }
 
-    private void work(Intake intake, Scheduler jobs, Handler handler) throws InterruptedException {
-        while (!jobs.isStopped()) {
-            var batch = jobs.takeFull();
-            if (batch.isEmpty()) {
-                intake.flush(); // Unsent acknowledgements take up prefetch, which this worker now needs.
-                intake.subscribeIfDue();
-                batch = jobs.take(IDLE_WAIT);
-            }
-            if (batch.isEmpty()) {
-                continue;
-            }
-            try {
-                runner.advance(batch, handler);
-            } catch (InterruptedException stop) {
-                jobs.stop(); // No other worker may take the jobs that are given back.
-                acknowledge(jobs.giveBack(batch));
-                throw stop;
-            }
-            if (acknowledge(jobs.giveBack(batch))) {
-                intake.noteAcknowledged();
+        @Override
+        public void onStuck(int calls, int hooks) {
+            if (calls >= workers + SPARE_STUCK_CALLS) {
+                health.set(runner, "stuck",
+                        calls + " calls of the handler have not returned after their time limit: restart the process");
+            } else if (hooks > 0) {
+                health.set(runner, "stuck", "a commit hook has not returned within the handler's time limit");
+            } else {
+                health.clear(runner);
             }
         }
-    }
 
-    /** Returns whether RabbitMQ learns of any settled job. */
-    private boolean acknowledge(List<Job> settled) {
-        if (settled.isEmpty() || !settled.getFirst().subscription.acknowledge(settled)) {
-            return false;
+        /** This leaves one for each ordinary worker, and one for the next poll. */
+        private void closeSpareConnections() {
+            if (runner.calls.transactions instanceof Pool pool) {
+                pool.shrinkTo(workers + 1);
+            }
         }
-        for (var job : settled) {
-            Callbacks.notify(job, "onSettled", () -> onSettled.accept(job.message, job.step.outcome()));
-        }
-        return true;
-    }
 
-    private void onDatabaseProblem(String problem) {
-        if (problem == null) {
-            health.clear(runner.calls.watchdog);
-        } else {
-            health.setBackdated(runner.calls.watchdog, problem, processor.options.deadline());
+        private void end() {
+            try (processor) {
+                deliveries.crew.join(FOREVER);
+                retries.stop();
+                deliveries.close();
+                retries.crew.join(FOREVER);
+            } catch (InterruptedException interrupt) {
+                Thread.currentThread().interrupt();
+            } finally {
+                deadlines.listeners.remove(this);
+                health.set(Consumer.this, "stopped", "");
+                ended.countDown();
+            }
         }
     }
 }

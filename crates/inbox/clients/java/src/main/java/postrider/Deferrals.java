@@ -35,8 +35,8 @@ final class Deferrals {
     }
 
     /** Performs the step of storing, which also removes the note of the attempt. */
-    Result save(Job job) throws Exception {
-        var row = job.taken == null ? defer(job) : settle(job);
+    Result save(Job job, boolean isSerial) throws Exception {
+        var row = job.taken == null ? defer(job) : settle(job, isSerial);
         job.noted = false;
         return new Result(Result.Kind.parse(row[0]));
     }
@@ -47,11 +47,11 @@ final class Deferrals {
     }
 
     /** Warns once about deferred messages that this consumer will not retry. It never fails. */
-    void warnOfStranded(boolean isAttended) {
+    void warnOfStranded() {
         if (hasCheckedStranded.getAndSet(true)) {
             return;
         }
-        var query = new Query("select postrider.inbox_stranded(?, ?)", inbox.consumer(), isAttended ? queue : null);
+        var query = new Query("select postrider.inbox_stranded(?, ?)", inbox.consumer(), queue);
         try {
             var row = calls.call(query);
             if (row[0] != null) {
@@ -104,9 +104,10 @@ final class Deferrals {
                 queue, inbox.source(), aggregate, Claim.validSeq(inbox, job.message));
     }
 
-    /** Ends a retry. */
-    private String[] settle(Job job) throws Exception {
-        return callWithError(job, text -> new Query("select postrider.inbox_settle(?, ?, ?, ?, ?)",
+    /** Ends a retry. If it has kept the deliveries waiting and failed, the inbox gives them as much time. */
+    private String[] settle(Job job, boolean isSerial) throws Exception {
+        return callWithError(job, text -> new Query("select postrider.inbox_settle(?, ?, ?, ?, ?)"
+                + " from set_config('postrider.serial', '" + (isSerial ? "on" : "off") + "', true)",
                 job.taken.number(), job.taken.attempt(), options.retryFor, job.step.reason(), text));
     }
 

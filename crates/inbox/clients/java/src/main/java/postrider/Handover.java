@@ -10,7 +10,8 @@ import postrider.Judge.Peers;
 /**
  * Collects what {@link Judge#mustResign} needs to know about the other consumers of a queue.
  *
- * <p>RabbitMQ does not count the standbys of a quorum queue, so a count cannot show that a loop is the last.
+ * <p>RabbitMQ does not count the standbys of a quorum queue, so a count shows that a loop is the last only after a
+ * test.
  */
 final class Handover {
     /** The pause before the consumers are counted is random, so that loops with one outage leave one after another. */
@@ -25,6 +26,8 @@ final class Handover {
     private volatile Long countAt;
     /** The last count of the other consumers in this outage, or null. */
     private volatile Integer others;
+    /** Whether RabbitMQ counts all consumers of the queue, or null if this subscription has not tested that. */
+    private volatile Boolean countsAll;
 
     Handover(Health health, Duration deadline, boolean hasPartitions) {
         this.health = health;
@@ -32,17 +35,23 @@ final class Handover {
         this.hasPartitions = hasPartitions;
     }
 
-    /** Notes that this loop or another subscribes. */
-    void noteJoined() {
-        joinedAt = System.nanoTime();
+    void noteSubscribing() {
+        noteJoined();
+        countsAll = null;
     }
 
     void noteRedelivery() {
         redeliveredAt = System.nanoTime();
     }
 
-    /** Takes a function that asks for the number of all consumers, which is null if RabbitMQ does not tell. */
-    boolean mustResign(BooleanSupplier holds, Supplier<Integer> count) {
+    /**
+     * Takes a function that asks for the number of all consumers, which is null if RabbitMQ does not tell, and one that
+     * tests whether that number includes standbys.
+     */
+    boolean mustResign(BooleanSupplier holds, Supplier<Integer> count, BooleanSupplier testCount) {
+        if (countsAll == null && !hasPartitions && health.unableFor().isPositive() && !holds.getAsBoolean()) {
+            countsAll = testCount.getAsBoolean();
+        }
         if (!Judge.isOverdue(health.unableFor(), deadline, holds.getAsBoolean())) {
             others = null;
             countAt = null;
@@ -64,12 +73,18 @@ final class Handover {
         if (others != null && earlier != null && others > earlier) {
             noteJoined();
         }
-        var peers = new Peers(since(joinedAt), since(redeliveredAt), hasPartitions);
+        boolean isAlone = Boolean.TRUE.equals(countsAll) && Integer.valueOf(0).equals(others);
+        var peers = new Peers(since(joinedAt), since(redeliveredAt), hasPartitions, isAlone);
         boolean resigns = Judge.mustResign(health.unableFor(), deadline, holds.getAsBoolean(), peers);
         if (resigns) {
             noteJoined(); // The loop may return at once, if the queue has no other consumer.
         }
         return resigns;
+    }
+
+    /** Notes that this loop or another subscribes. */
+    private void noteJoined() {
+        joinedAt = System.nanoTime();
     }
 
     private static Duration since(Long time) {

@@ -16,7 +16,7 @@ import postrider.Consumer.Status;
 final class Health {
     private static final Status READY = new Status(true, null, "");
     /** Of several problems, the status shows the one that comes first here. */
-    private static final List<String> REASONS = List.of("stopped", "database", "broker", "full", "starting");
+    private static final List<String> REASONS = List.of("stopped", "database", "broker", "full", "stuck", "starting");
     private static final Pattern PASSWORD = Pattern.compile("(://[^:/@\\s]*:)[^@\\s]*(?=@)|(?i)(password=)[^&\\s]*");
 
     private final Map<Object, Status> problems = new HashMap<>();

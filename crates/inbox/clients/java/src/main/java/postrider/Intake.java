@@ -8,12 +8,7 @@ import java.util.concurrent.TimeUnit;
 import java.util.concurrent.TimeoutException;
 import java.util.concurrent.atomic.AtomicBoolean;
 
-/**
- * Keeps a loop subscribed for as long as it can work. It is thread-safe.
- *
- * <p>The free workers do the subscribing. A loop whose workers all hang therefore does not subscribe again, and
- * leaves the queue to other processes.
- */
+/** Keeps a loop subscribed for as long as it can work. The free workers do the subscribing. It is thread-safe. */
 final class Intake {
     private static final long SUPERVISION_MILLIS = 250;
     /** The time after which RabbitMQ no longer counts the consumers that have just left. */
@@ -76,11 +71,11 @@ final class Intake {
                 return; // Another worker has just done it.
             }
             runner.check(queues.hasPartitions());
-            var problem = runner.calls.watchdog.problem();
+            var problem = runner.calls.deadlines.problem();
             if (problem != null) {
                 throw new SQLException(problem); // A transaction is still waiting.
             }
-            handover.noteJoined();
+            handover.noteSubscribing();
             open(false);
         } catch (SQLException | IOException | TimeoutException | ShutdownSignalException error) {
             retryAfter(error instanceof SQLException ? "database" : "broker", Outage.describe(error));
@@ -146,8 +141,8 @@ final class Intake {
             if (isClosed || current.endReason() != null) {
                 return;
             }
-            if (handover.mustResign(jobs::holds, () -> queues.countConsumers(current.connection()))
-                    && isSubscribing.compareAndSet(false, true)) {
+            if (handover.mustResign(jobs::holds, () -> queues.countConsumers(current.connection()),
+                    () -> queues.countsAllConsumers(current.connection())) && isSubscribing.compareAndSet(false, true)) {
                 current.flush();
                 current.end(LEFT);
                 // Until its connection is closed, the loop would count itself as another consumer.

@@ -1,8 +1,6 @@
 package postrider;
 
 import com.rabbitmq.client.Delivery;
-import java.time.Instant;
-import java.util.Locale;
 
 /** A delivered or deferred message on its way through a consumer. Times are those of {@link System#nanoTime}. */
 final class Job {
@@ -32,7 +30,8 @@ final class Job {
     long due = received;
     /** The duration of the last attempt. */
     long nanos;
-    Instant firstFailedAt;
+    /** The pass with which a retry was taken to run alone, or null. */
+    Gate.Pass pass;
     /** The handler has failed with its thread's interrupt flag set. This is thrown when the failure is recorded. */
     InterruptedException interrupt;
 
@@ -54,7 +53,7 @@ final class Job {
     }
 
     boolean isDone() {
-        return step.action() == Step.Action.ACKNOWLEDGE || step.action() == Step.Action.REJECT;
+        return step.action() == Step.Action.ACKNOWLEDGE;
     }
 
     /** Whether the next step is an attempt beside which no other handler may run. */
@@ -67,21 +66,12 @@ final class Job {
         return running || noted || step.problem() != null || step.action() != Step.Action.WAIT;
     }
 
-    /** What a processor returns or throws for a job that is done. */
+    /** What a processor returns for a job that is done. */
     Verdict verdict() {
-        if (step.action() == Step.Action.REJECT) {
-            throw rejection(step.reason());
-        }
         return switch (result.kind()) {
             case RETRYING, BLOCKED, STOPPED -> Verdict.IN_PROGRESS;
             default -> Verdict.parse(step.outcome());
         };
-    }
-
-    RejectedException rejection(String reason) {
-        return new RejectedException(RejectedException.Reason.valueOf(reason.toUpperCase(Locale.ROOT)),
-                step.cause().text(), step.cause().error(), history.failures,
-                firstFailedAt != null ? firstFailedAt : Instant.now());
     }
 
     /** Names the message in a log line. */

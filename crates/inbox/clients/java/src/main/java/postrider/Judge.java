@@ -5,9 +5,9 @@ import java.util.Collections;
 import java.util.List;
 
 /**
- * Decides what the watchdog does about a wait. It performs no I/O and reads no clock.
+ * Decides when to end a wait, and when to leave a queue. It performs no I/O and reads no clock.
  *
- * <p>The libraries of all languages are tested against the same cases, in crates/inbox/tests/watchdog.json.
+ * <p>The libraries of all languages are tested against the same cases, in crates/inbox/tests/deadlines.json.
  */
 final class Judge {
     /**
@@ -19,31 +19,20 @@ final class Judge {
     /** What a transaction is waiting for. */
     enum Phase {
         STARTING, // A connection, or the first answer.
-        LIBRARY, // A later statement of the library, or a rollback.
-        COMMIT, // A commit may have been sent.
+        LIBRARY, // A later statement of the library, a rollback, or a commit that does not wait for standbys.
+        COMMIT, // A commit with a ticket may have been sent.
         HANDLER,
-        ABORTED, // The watchdog has closed the connection, but the call has not returned.
-        HEARTBEAT // Any part of the watchdog's own transactions.
+        HOOKS, // The application's code runs after the commit.
+        ABORTED // The connection has been closed, but the call has not returned.
     }
-
-    /** What a heartbeat has found out about a session. */
-    enum Seen {
-        WORKING,
-        COMMITTING, // It waits for a synchronous standby.
-        IDLE,
-        TRANSFERRING, // A statement waits for the client to send or receive.
-        GONE,
-        UNKNOWN
-    }
-
-    /** Whether a handler is waiting for the database. */
-    enum Waiting { YES, NO, UNKNOWN }
 
     enum Decision {
         WAIT,
         UNREADY,
         ABORT, // This also makes the loop unready.
-        DISCARD // This only ends the wait.
+        DISCARD, // This only ends the wait.
+        TIME_OUT,
+        STUCK
     }
 
     /**
@@ -52,48 +41,33 @@ final class Judge {
      * @param joinedAgo the time since a consumer last subscribed, or since this loop last gave up its subscription
      * @param redeliveredAgo the time since the loop received a redelivered message
      * @param partitions whether the queue has partitions, which have no delivery limit
+     * @param alone whether RabbitMQ counts all consumers of this queue, and has reported no other
      */
-    record Peers(Duration joinedAgo, Duration redeliveredAgo, boolean partitions) {
+    record Peers(Duration joinedAgo, Duration redeliveredAgo, boolean partitions, boolean alone) {
         static final Duration NEVER = Duration.ofDays(36_500);
     }
 
     private Judge() {}
 
     /**
-     * Until a shutdown, this ends a handler or a commit only on the server's evidence.
+     * Decides about one wait.
      *
-     * @param late whether the deadline has passed since the last sign of life
-     * @param seen the last two observations since that sign, oldest first
-     * @param traffic whether the driver shows the bytes that move during a statement
-     * @param answered whether the database has recently answered other statements of the loop
+     * @param late whether the application's code has passed its time limit, or the database its deadline
+     * @param answered whether the database has recently answered other statements of the library
+     * @param ended whether the server has said that the transaction is no longer in progress
      */
-    static Decision judge(Phase phase, boolean late, List<Seen> seen, Waiting waiting, boolean traffic,
-            boolean answered, boolean stopping) {
+    static Decision judge(Phase phase, boolean late, boolean answered, boolean ended, boolean stopping) {
         if (!late) {
             return Decision.WAIT;
-        } else if (phase == Phase.HEARTBEAT) {
-            return Decision.DISCARD;
-        } else if (phase == Phase.ABORTED) {
-            return Decision.ABORT;
-        } else if (phase == Phase.HANDLER && waiting != Waiting.YES) {
-            boolean isGone = waiting == Waiting.UNKNOWN && seen.equals(List.of(Seen.GONE, Seen.GONE));
-            return isGone ? Decision.ABORT : Decision.WAIT;
         }
-        var last = seen.isEmpty() ? Seen.UNKNOWN : seen.getLast();
-        // A shutdown can leave a session behind, because no other attempt will replace it.
-        var overdue = stopping ? Decision.ABORT : Decision.UNREADY;
-        if (last == Seen.WORKING) {
-            return Decision.WAIT;
-        } else if (last == Seen.COMMITTING) {
-            // The server would keep the session, and each new try would add another.
-            return overdue;
-        } else if (phase == Phase.STARTING || phase == Phase.LIBRARY) {
-            return phase == Phase.STARTING && answered ? Decision.DISCARD : Decision.ABORT;
-        }
-        // One observation is not enough, because the answer may have been on its way.
-        boolean isDead = seen.size() == 2 && seen.stream()
-                .allMatch(it -> it == Seen.IDLE || it == Seen.GONE || it == Seen.TRANSFERRING && traffic);
-        return isDead ? Decision.ABORT : answered ? Decision.WAIT : overdue;
+        return switch (phase) {
+            case STARTING -> answered ? Decision.DISCARD : Decision.ABORT;
+            case LIBRARY, ABORTED -> Decision.ABORT;
+            // The server keeps a session that waits for a standby, so each new try would add another.
+            case COMMIT -> ended || stopping ? Decision.ABORT : Decision.UNREADY;
+            case HANDLER -> Decision.TIME_OUT;
+            case HOOKS -> Decision.STUCK;
+        };
     }
 
     /**
@@ -113,7 +87,8 @@ final class Judge {
                 && peers.redeliveredAgo().compareTo(peers.joinedAgo()) <= 0;
         // An idle loop that has subscribed during the outage is there because nobody else was.
         boolean isLast = peers.joinedAgo().compareTo(unable) < 0;
-        boolean mustStay = holds ? wasPassedOn && !peers.partitions() : isLast;
+        // Nobody would take over from a loop that is alone, and RabbitMQ would delete an auto-delete queue.
+        boolean mustStay = peers.alone() || (holds ? wasPassedOn && !peers.partitions() : isLast);
         return isOverdue(Collections.min(List.of(unable, peers.joinedAgo())), deadline, holds) && !mustStay;
     }
 

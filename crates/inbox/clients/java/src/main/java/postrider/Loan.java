@@ -21,14 +21,11 @@ import org.postgresql.PGStatement;
 final class Loan implements AutoCloseable {
     private final ReadWriteLock lock = new ReentrantReadWriteLock();
     private final Connection connection;
-    private final Runnable onAnswer;
     /** The open statements that fetch their rows in portions. A late fetch would abort another transaction. */
     private final Set<Statement> cursors = ConcurrentHashMap.newKeySet();
     private boolean returned;
 
-    /** Takes a function that is called after each statement that succeeds. */
-    Loan(Connection database, Runnable onAnswer) {
-        this.onAnswer = onAnswer;
+    Loan(Connection database) {
         connection = (Connection) view(database, Connection.class);
     }
 
@@ -65,7 +62,6 @@ final class Loan implements AutoCloseable {
             }
             var result = method.invoke(target, arguments);
             if (method.getName().startsWith("execute")) {
-                onAnswer.run();
                 if (target instanceof Statement statement && statement.getFetchSize() > 0) {
                     cursors.add(statement);
                 }

@@ -37,7 +37,7 @@ final class Notes {
     }
 
     /** Makes the message the next one of its aggregate, unless the aggregate has a baseline. */
-    void setBaseline(Job job) throws Exception {
+    private void setBaseline(Job job) throws Exception {
         var seq = job.hasBaseline || inbox.startAtOne() ? null : Claim.validSeq(inbox, job.message);
         if (seq == null) {
             return;

@@ -1,24 +1,35 @@
 package postrider;
 
+import java.math.BigDecimal;
 import java.time.Duration;
+import java.util.concurrent.TimeoutException;
 
 /** What the setters of a {@link Processor} have configured. */
 final class Options {
-    private static final int STATEMENT_TIMEOUT_MILLIS = 30_000;
     /** How much longer than the statement timeout an answer may take. */
     private static final Duration MARGIN = Duration.ofSeconds(5);
 
     int attempts = 8;
-    int statementTimeoutMillis = STATEMENT_TIMEOUT_MILLIS;
+    Duration handlerTimeout = Duration.ofSeconds(60);
+    int statementTimeoutMillis = 30_000;
     OutcomeListener listener = (message, outcome, duration) -> {};
     Duration retryFor = Duration.ofDays(3);
-    /** The application has set {@code retryFor} or called {@code runDue}, so it retries what the processor stores. */
-    volatile boolean runsRetries;
     /** Whether the handler may run beside itself, so that a retry need not wait for other calls. */
     boolean isConcurrent;
 
-    /** For how long a wait for the database may show no sign of life. */
+    Duration statementTimeout() {
+        return statementTimeoutMillis > 0 ? Duration.ofMillis(statementTimeoutMillis) : handlerTimeout;
+    }
+
+    /** For how long the library waits for an answer of the database. */
     Duration deadline() {
-        return MARGIN.plusMillis(statementTimeoutMillis > 0 ? statementTimeoutMillis : STATEMENT_TIMEOUT_MILLIS);
+        return statementTimeout().plus(MARGIN);
+    }
+
+    /** The error of a call that has exceeded its time limit. */
+    TimeoutException timeout() {
+        var seconds = BigDecimal.valueOf(handlerTimeout.toMillis(), 3).stripTrailingZeros().toPlainString();
+        return new TimeoutException(
+                "the handler has not returned within " + seconds + " s: raise handlerTimeout if it needs longer");
     }
 }

@@ -88,6 +88,10 @@ final class Policy {
                 history.lostAt = count;
                 yield Step.waitFor(100);
             }
+            case TIMED_OUT -> {
+                history.losses++;
+                yield afterFailure(history, result);
+            }
             case FAILED -> afterFailure(history, result);
             case POISON -> {
                 history.failures++;
@@ -96,8 +100,9 @@ final class Policy {
             case LOCKED, CROWDED -> last.repeat(1000, "full".equals(last.problem()) ? "full" : null);
             case OUTAGE -> {
                 outages.incrementAndGet();
-                // A lost connection that cannot be stored was part of this outage.
-                boolean isExcused = last.action() == Step.Action.STORE && last.cause().kind() == Kind.LOST
+                // A lost connection or a timeout that cannot be stored was part of this outage.
+                boolean isExcused = last.action() == Step.Action.STORE
+                        && EnumSet.of(Kind.LOST, Kind.TIMED_OUT).contains(last.cause().kind())
                         && history.losses <= FREE_LOSSES;
                 var step = isExcused ? Step.waitFor(0) : last;
                 yield step.repeat(doublingMillis(++history.outages, 5000), "database");
@@ -124,7 +129,6 @@ final class Policy {
                 yield Step.acknowledge().reporting(isRetried ? "retry" : "deferred", last.cause());
             }
             case STOPPED -> Step.acknowledge().reporting("stopped", last.cause());
-            case UNATTENDED -> withoutStoring(last, history);
         };
     }
 
@@ -135,23 +139,5 @@ final class Policy {
 
     private static Step retryInPlace(History history, Result cause) {
         return Step.waitFor(doublingMillis(history.failures, LONGEST_PAUSE_MILLIS)).reporting("retry", cause);
-    }
-
-    /** Replaces the step of storing. A message that can still succeed is not given up if that breaks an order. */
-    private Step withoutStoring(Step last, History history) {
-        var cause = last.cause();
-        if ("failed".equals(last.reason())) {
-            return history.inPlace ? Step.reject(cause, reasonOf(cause, "exhausted")) : retryInPlace(history, cause);
-        } else if (last.reason() != null && !"early".equals(last.reason())) {
-            return Step.reject(cause, reasonOf(cause, "crashed".equals(last.reason()) ? "exhausted" : last.reason()));
-        } else if (++history.holds >= options.attempts && cause.kind() == Kind.EARLY) {
-            return Step.reject(cause, "early");
-        }
-        return Step.waitFor(doublingMillis(history.holds, LONGEST_PAUSE_MILLIS)).reporting(null, cause);
-    }
-
-    /** A rejection that a handler has thrown, as its own call of {@link Inbox#claim} does, keeps its reason. */
-    private static String reasonOf(Result cause, String usual) {
-        return cause.error() instanceof RejectedException own ? own.reason().toString() : usual;
     }
 }

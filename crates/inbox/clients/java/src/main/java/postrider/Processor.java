@@ -12,74 +12,92 @@ import java.util.concurrent.locks.ReentrantReadWriteLock;
 import javax.sql.DataSource;
 
 /**
- * Runs handlers in inbox transactions, through failures and database outages. It connects on first use, and is
+ * Runs a handler in inbox transactions, through failures and database outages. It connects on first use, and is
  * thread-safe once configured. Calls from several threads take turns, unless {@link #concurrent} allows otherwise.
  *
- * <p>Inside a framework, call {@link #runDue} about once a second. Until its first call, the processor stores nothing
- * unless {@link #retryFor} is set, and {@link #process} retries or rejects a message by itself.
+ * <p>Inside a framework, give the constructor the handler, call {@link #start} when the application starts, pass each
+ * message to {@link #process}, and {@link #close} the processor at the end. For a {@link Consumer}, leave the handler
+ * out, because {@link Consumer#run} takes it.
  */
 public final class Processor implements AutoCloseable {
     /** A longer time could overflow PostgreSQL's interval, and would make no difference. */
     private static final Duration FOREVER = Duration.ofDays(36_500);
+    /** PostgreSQL's timeouts are 32-bit numbers of milliseconds. */
+    static final Duration LONGEST_TIMEOUT = Duration.ofDays(24);
 
     private static final String TAKING_TURNS = "several threads share this Processor, and their calls of process()"
             + " take turns: call concurrent() on it if the handler can run beside itself";
 
-    /** The calls of each kind take turns. A delivery may be waiting for a retry, so the database keeps them apart. */
-    private enum Call { PROCESS, RUN_DUE }
-
     final Options options = new Options();
     Runner runner;
     private final Inbox inbox;
+    /** Null if the processor only serves a loop. */
+    private final Handler handler;
     private final Turns turns = new Turns();
     /** Running calls share it, so that {@link #close} can wait for them. */
     private final ReentrantReadWriteLock inUse = new ReentrantReadWriteLock();
     private final AtomicBoolean hasWarnedOfTurns = new AtomicBoolean();
+    private volatile Retries retries;
 
     /** Takes a postgres:// or jdbc:postgresql:// URL. */
-    public Processor(Inbox inbox, String databaseUrl) {
-        this(inbox, DatabaseUrl.dataSource(databaseUrl));
+    public Processor(Inbox inbox, Handler handler, String databaseUrl) {
+        this(inbox, handler, DatabaseUrl.dataSource(databaseUrl));
     }
 
     /** Takes a connection for each transaction. It keeps them until it is closed, unless they come from a pool. */
-    public Processor(Inbox inbox, DataSource dataSource) {
-        this(inbox, new Pool(Objects.requireNonNull(dataSource, "dataSource")));
+    public Processor(Inbox inbox, Handler handler, DataSource dataSource) {
+        this(inbox, handler, new Pool(Objects.requireNonNull(dataSource, "dataSource")));
     }
 
     /** Uses the application's transactions, such as {@link SpringTransactions}. */
-    public Processor(Inbox inbox, Transactions transactions) {
+    public Processor(Inbox inbox, Handler handler, Transactions transactions) {
         Objects.requireNonNull(transactions, "transactions");
         this.inbox = Objects.requireNonNull(inbox, "inbox");
+        this.handler = handler;
         this.runner = new Runner(inbox, options, new Calls(transactions, options));
     }
 
-    /**
-     * Sets for how long a deferred message is retried. The default is three days. A {@link Consumer} runs the retries
-     * by itself. Inside a framework, this is a promise to call {@link #runDue}.
-     */
+    /** A processor for a {@link Consumer}, with a URL. */
+    public Processor(Inbox inbox, String databaseUrl) {
+        this(inbox, null, databaseUrl);
+    }
+
+    /** A processor for a {@link Consumer}, with a data source. */
+    public Processor(Inbox inbox, DataSource dataSource) {
+        this(inbox, null, dataSource);
+    }
+
+    /** A processor for a {@link Consumer}, with the application's transactions. */
+    public Processor(Inbox inbox, Transactions transactions) {
+        this(inbox, null, transactions);
+    }
+
+    /** Sets for how long a deferred message is retried. The default is three days. */
     public Processor retryFor(Duration limit) {
         if (limit.isNegative() || limit.isZero()) {
             throw new IllegalArgumentException("retryFor must be positive");
         }
         options.retryFor = limit.compareTo(FOREVER) < 0 ? limit : FOREVER;
-        options.runsRetries = true;
         return this;
     }
 
     /**
-     * Names the queue whose messages {@link #process} receives and {@link #runDue} retries. The default is the inbox's
-     * source. A {@link Consumer} uses the name of its own queue instead.
+     * Names the queue whose messages {@link #process} receives, and the processor retries. The default is the
+     * inbox's source. A {@link Consumer} uses the name of its own queue instead.
      */
     public Processor queue(String name) {
         if (name.getBytes(StandardCharsets.UTF_8).length > 255) {
             throw new IllegalArgumentException("the queue's name must have at most 255 bytes");
+        }
+        if (retries != null) {
+            throw new IllegalStateException("set the queue before you start the processor");
         }
         runner = runner.forQueue(name);
         return this;
     }
 
     /**
-     * Lets calls of {@link #process} and {@link #runDue} from several threads run side by side, with a connection
+     * Lets the retries, and calls of {@link #process} from several threads, run side by side, with a connection
      * each. Messages of one aggregate still take turns. A {@link Consumer} has {@link Consumer#workers} instead.
      */
     public Processor concurrent() {
@@ -99,7 +117,19 @@ public final class Processor implements AutoCloseable {
         return this;
     }
 
-    /** Sets the time limit of each SQL statement. The default is 30 seconds, and zero disables it. */
+    /**
+     * Sets the time limit of each call of the handler. The default is 60 seconds. At the limit, the library closes the
+     * handler's connection and interrupts its thread, and the attempt has failed.
+     */
+    public Processor handlerTimeout(Duration limit) {
+        if (limit.compareTo(Duration.ofMillis(1)) < 0 || limit.compareTo(LONGEST_TIMEOUT) > 0) {
+            throw new IllegalArgumentException("handlerTimeout must be between 1 millisecond and 24 days");
+        }
+        options.handlerTimeout = limit;
+        return this;
+    }
+
+    /** Sets the time limit of each SQL statement. The default is 30 seconds, and zero selects the handler's limit. */
     public Processor statementTimeout(Duration limit) {
         if (limit.isNegative() || limit.toDays() >= 24) {
             throw new IllegalArgumentException("statementTimeout must be between 0 and 24 days");
@@ -119,15 +149,69 @@ public final class Processor implements AutoCloseable {
     }
 
     /**
+     * Starts the thread that retries deferred messages, unless it is running. {@link #process} does that too, so
+     * without this call, the retries wait for the first message after each restart.
+     */
+    public synchronized Processor start() {
+        if (handler == null) {
+            throw new IllegalStateException("this Processor has no handler: pass one to its constructor");
+        }
+        if (retries == null) {
+            runner.reporter.metrics();
+            retries = new Retries(runner, handler, this::warnOfStranded, this::afterFailedRetries);
+            retries.crew.start(1);
+        }
+        return this;
+    }
+
+    /**
      * Returns when the message may be acknowledged. Waits for as long as the database is unusable, because a
      * requeue would use up a delivery. It returns {@link Verdict#IN_PROGRESS} for a message that it has stored, and
      * waits while the storage is full.
      *
-     * @throws RejectedException if the message must be dead-lettered, because nothing would retry it
+     * <p>The handler runs on this thread, so the method cannot return while the handler hangs.
      */
-    public Verdict process(Message message, Handler handler) throws InterruptedException {
+    public Verdict process(Message message) throws InterruptedException {
+        start();
+        return process(message, handler);
+    }
+
+    /** Throws unless the database accepts a claim. The trial claim is rolled back. */
+    public void check() throws SQLException {
+        runner.check(false);
+    }
+
+    /**
+     * Stops the retries, waits for a running one and up to 30 seconds for calls of {@link #process}, and closes the
+     * processor's own connections.
+     */
+    @Override
+    public void close() {
+        var stopped = stopRetries();
+        try {
+            if (stopped != null) {
+                stopped.crew.join(options.handlerTimeout.plusSeconds(1));
+            }
+            if (inUse.getReadHoldCount() == 0 && inUse.writeLock().tryLock(30, TimeUnit.SECONDS)) {
+                inUse.writeLock().unlock();
+            }
+        } catch (InterruptedException interrupt) {
+            Thread.currentThread().interrupt();
+        }
+        runner.calls.close();
+    }
+
+    /** Refuses a second handler, whose messages the first could retry. */
+    void requireHandler(Handler other) {
+        if (handler != null && handler != other) {
+            throw new IllegalArgumentException("the Processor has another handler: leave that out of its constructor");
+        }
+    }
+
+    /** Performs the steps of one message on this thread. */
+    Verdict process(Message message, Handler call) throws InterruptedException {
         var job = new Job(message, null);
-        Object turn = options.isConcurrent ? Claim.storableAggregate(message) : Call.PROCESS;
+        Object turn = options.isConcurrent ? Claim.storableAggregate(message) : this;
         inUse.readLock().lockInterruptibly();
         try {
             if (!options.isConcurrent && turns.isTaken(turn) && !hasWarnedOfTurns.getAndSet(true)) {
@@ -136,19 +220,9 @@ public final class Processor implements AutoCloseable {
             turns.await(turn);
             while (!job.isDone()) {
                 TimeUnit.NANOSECONDS.sleep(job.due - System.nanoTime());
-                if (job.step.action() == Step.Action.WAIT && job.step.cause().kind() == Result.Kind.EARLY) {
-                    turns.leave(turn); // Another caller may be waiting with the missing message.
-                    turns.await(turn);
-                }
-                runner.advance(List.of(job), handler);
+                runner.advance(List.of(job), call);
             }
-            runner.warnOfStranded();
         } catch (InterruptedException stop) {
-            if (job.step.action() == Step.Action.REJECT) {
-                // The caller must learn that this was the last attempt, or the message would return for ever.
-                Thread.currentThread().interrupt();
-                return job.verdict();
-            }
             runner.abandon(List.of(job));
             throw stop;
         } finally {
@@ -158,44 +232,24 @@ public final class Processor implements AutoCloseable {
         return job.verdict();
     }
 
-    /**
-     * Retries the deferred messages that are due, one after another, and returns their number. Call it about once a
-     * second. It may run while another thread is in {@link #process}. If the database is unusable, it logs that and
-     * returns, unless it has already begun a retry.
-     */
-    public int runDue(Handler handler) throws InterruptedException {
-        options.runsRetries = true;
-        Object turn = options.isConcurrent ? null : Call.RUN_DUE;
-        inUse.readLock().lockInterruptibly();
-        try {
-            turns.await(turn);
-            runner.reporter.metrics();
-            int count = new Retries(runner).runDue(handler);
-            if (runner.reporter.health.status().ready()) {
-                runner.warnOfStranded();
-            }
-            return count;
-        } finally {
-            turns.leave(turn);
-            inUse.readLock().unlock();
+    private void warnOfStranded() {
+        if (runner.reporter.health.status().ready()) {
+            runner.deferrals.warnOfStranded();
         }
     }
 
-    /** Throws unless the database accepts a claim. The trial claim is rolled back. */
-    public void check() throws SQLException {
-        runner.check(false);
+    private synchronized Retries stopRetries() {
+        var stopped = retries;
+        retries = null;
+        if (stopped != null) {
+            stopped.stop();
+        }
+        return stopped;
     }
 
-    /** Waits up to 30 seconds for running calls, and closes the processor's own connections. */
-    @Override
-    public void close() {
-        try {
-            if (inUse.getReadHoldCount() == 0 && inUse.writeLock().tryLock(30, TimeUnit.SECONDS)) {
-                inUse.writeLock().unlock();
-            }
-        } catch (InterruptedException interrupt) {
-            Thread.currentThread().interrupt();
-        }
-        runner.calls.close();
+    private void afterFailedRetries() {
+        var failed = stopRetries();
+        System.getLogger("postrider").log(Level.ERROR, "the retries have ended, and restart with the next message",
+                failed == null ? null : failed.crew.failure());
     }
 }

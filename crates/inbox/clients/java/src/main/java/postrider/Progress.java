@@ -49,10 +49,18 @@ final class Progress {
     private int fetched;
     /** The handler has committed or rolled back. */
     private boolean wasEnded;
-    /** The handler has failed before the watchdog gave up its connection, so that is not the cause. */
+    /** The handler has thrown an error. A deadline that passes afterwards is not its cause. */
     private boolean failedByItself;
     /** The handler has left a COPY open, so its connection was closed. */
     private boolean leftCopyOpen;
+    /** The job whose handler was called last. It is null if the hooks of several may be running. */
+    private volatile Job running;
+
+    private final Options options;
+
+    Progress(Options options) {
+        this.options = options;
+    }
 
     /** Records the first claim. An implementation of {@link Transactions} may repeat the transaction by itself. */
     void start(String verdict) {
@@ -77,12 +85,19 @@ final class Progress {
         failure = new JobResult(job, classify(error, state));
     }
 
+    /** The results if the time limit is exceeded now. Without any, the messages are handled singly. */
+    List<JobResult> afterTimeout(Throwable error) {
+        var job = running;
+        return job == null ? List.of() : List.of(new JobResult(job, timedOut(error)));
+    }
+
     /**
      * Whether the failure is the job's result. Otherwise an earlier handler may have caused it. A handler that has
-     * ended the transaction must not run again, and a conflict costs no attempt anyway.
+     * ended the transaction must not run again, nor must one that hangs. A conflict costs no attempt anyway.
      */
     boolean failureCounts() {
-        return handlers <= 1 || wasEnded || failure.result().kind() == Kind.CONFLICT;
+        var kind = failure.result().kind();
+        return handlers <= 1 || wasEnded || kind == Kind.CONFLICT || kind == Kind.TIMED_OUT;
     }
 
     /** Whether there is a failure that stands although the database has stopped answering afterwards. */
@@ -97,7 +112,7 @@ final class Progress {
      * is committed. After a handler's failure, this sets {@link #failure} and throws {@link Rollback}.
      */
     void handleAll(Connection database, Watch watch, Calls calls, Function<Job, Claim> claimOf,
-            List<Job> jobs, Handler handler, BooleanSupplier isStopping) throws Exception {
+            List<Job> jobs, Handler handler, BooleanSupplier isStopping, Runnable onTimeout) throws Exception {
         boolean inHandler = false;
         try {
             for (var job : jobs.subList(0, 1 + declareClaims(database, claimOf, jobs.subList(1, jobs.size())))) {
@@ -106,12 +121,18 @@ final class Progress {
                 }
                 if (lastVerdict() == Verdict.PROCESS) {
                     inHandler = true;
-                    watch.begin(Phase.HANDLER);
                     handlers++;
-                    callHandler(handler, job.message, database, watch);
-                    if (job != jobs.getLast()) {
-                        callApplication(_ -> calls.transactions.betweenHandlers(), database, watch);
-                    }
+                    running = job;
+                    watch.beginHandler(onTimeout);
+                    callApplication(database, watch, _ -> {
+                        try (var loan = new Loan(database)) {
+                            handler.handle(job.message, loan.connection());
+                        }
+                        if (job != jobs.getLast()) {
+                            requireFree(watch);
+                            calls.transactions.betweenHandlers();
+                        }
+                    });
                     inHandler = false;
                     if (suspect == Suspect.DATABASE) {
                         suspect = Suspect.HANDLER;
@@ -126,10 +147,14 @@ final class Progress {
                 watch.proof.foundOnlyDuplicates();
             }
             calls.finish(database, watch, RELEASE_GUARD);
+            running = handlers > 1 ? null : running;
         } catch (Throwable cause) {
+            if (watch.timeout() != null) {
+                throw cause;
+            }
             watch.begin(Phase.LIBRARY);
             // The statement after a handler fails like this if the handler has broken or ended the transaction.
-            boolean blamed = inHandler || Query.sqlState(cause).matches("|25P02|34000");
+            boolean blamed = inHandler || Query.sqlState(cause).matches("|25P02|25P03|34000");
             if (!blamed || lastVerdict() != Verdict.PROCESS) {
                 throw cause;
             }
@@ -139,27 +164,35 @@ final class Progress {
         }
     }
 
-    private void callHandler(Handler handler, Message message, Connection database, Watch watch) throws Exception {
-        try (var loan = new Loan(database, watch::answered)) {
-            callApplication(_ -> handler.handle(message, loan.connection()), database, watch);
-        }
-    }
-
-    /** Runs code of the application. If that leaves the connection unusable, this closes it and throws. */
-    private void callApplication(Transactions.Work code, Connection database, Watch watch) throws Exception {
+    /**
+     * Runs code of the application, and ends its time limit. If it was late or leaves the connection unusable, this
+     * closes the connection and throws.
+     */
+    private void callApplication(Connection database, Watch watch, Transactions.Work code) throws Exception {
         try {
             code.run(database);
         } catch (Throwable error) {
-            failedByItself = !watch.isAborted();
-            // The driver also keeps a COPY that has lost its connection.
-            boolean isLost = Query.isDisconnection(Callbacks.readable(error));
-            Cleanup.after(error, () -> leftCopyOpen = Copies.closeIfLeftOpen(database) && !isLost);
+            failedByItself = true;
+            if (watch.endHandler()) {
+                Cleanup.after(error, () -> leftCopyOpen |= watch.closeIfCopying());
+            }
             throw error;
         }
-        leftCopyOpen = Copies.closeIfLeftOpen(database);
+        if (!watch.endHandler()) {
+            throw new Rollback();
+        }
+        requireFree(watch);
+    }
+
+    private void requireFree(Watch watch) {
+        leftCopyOpen = watch.closeIfCopying();
         if (leftCopyOpen) {
             throw new IllegalStateException(LEFT_OPEN);
         }
+    }
+
+    private static Result timedOut(Throwable error) {
+        return new Result(Kind.TIMED_OUT, Query.describe(error), error);
     }
 
     private Verdict lastVerdict() {
@@ -194,9 +227,11 @@ final class Progress {
     }
 
     /** Classifies an error of the handler or the commit. */
-    private static Result classify(Throwable error, State state) {
+    private Result classify(Throwable error, State state) {
         var text = Query.describe(error);
-        if (state == State.ENDED) {
+        if (Query.isIdleTimeout(error)) {
+            return timedOut(options.timeout().initCause(error));
+        } else if (state == State.ENDED) {
             // Another attempt could repeat what the handler wrote outside the transaction.
             // This overrides the reason of a rejection that the handler has thrown.
             var cause = error instanceof RejectedException ? new IllegalStateException(text, error) : error;

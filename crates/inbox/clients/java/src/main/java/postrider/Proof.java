@@ -59,8 +59,9 @@ final class Proof {
         }
     }
 
-    /** Set for as long as the commit still has to be proven. */
     private volatile String ticket;
+    /** Whether the commit still has to be proven. */
+    private volatile boolean isNeeded;
     /** The adapter has repeated the work without ending the transaction. */
     private boolean isRepeated;
 
@@ -80,18 +81,22 @@ final class Proof {
         }
         isRepeated = last.equals(ticket);
         ticket = last;
+        isNeeded = true;
         return Arrays.copyOf(row, row.length - 1);
     }
 
+    /** Null unless the transaction has fetched one. */
+    String ticket() {
+        return ticket;
+    }
+
     boolean isNeeded() {
-        return ticket != null;
+        return isNeeded;
     }
 
     /** The verdict "duplicate" is the server's word about an earlier commit, unless this transaction made the claim. */
     void foundOnlyDuplicates() {
-        if (!isRepeated) {
-            ticket = null;
-        }
+        isNeeded &= isRepeated;
     }
 
     String ask(Connection database) throws SQLException {
@@ -122,7 +127,7 @@ final class Proof {
     void accept(String answer) throws RolledBack, UnknownOutcome {
         var status = Objects.requireNonNullElse(answer, "unknown");
         switch (status) {
-            case "committed", "nested" -> ticket = null;
+            case "committed", "nested" -> isNeeded = false;
             case "aborted" -> throw new RolledBack();
             default -> throw new UnknownOutcome("its status is " + status);
         }

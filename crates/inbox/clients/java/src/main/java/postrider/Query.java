@@ -22,12 +22,9 @@ record Query(String sql, Object... parameters) {
         return START_OF_QUERY.matcher(statements).replaceAll("$1/*NO LOAD BALANCE*/ ");
     }
 
-    /** Prepends statements with one parameter. They are sent in the same round trip, and their results are ignored. */
-    Query after(String statements, Object parameter) {
-        var all = new Object[parameters.length + 1];
-        all[0] = parameter;
-        System.arraycopy(parameters, 0, all, 1, parameters.length);
-        return new Query(statements + sql, all);
+    /** Prepends statements without parameters. They are sent in the same round trip, and their results are ignored. */
+    Query after(String statements) {
+        return new Query(statements + sql, parameters);
     }
 
     /**
@@ -114,6 +111,11 @@ record Query(String sql, Object... parameters) {
     /** Whether a statement has passed its statement timeout or its lock timeout. */
     static boolean isTimeout(Throwable error) {
         return sqlState(error).matches("57014|55P03");
+    }
+
+    /** Whether the server has ended the session, because its transaction was idle for too long. */
+    static boolean isIdleTimeout(Throwable error) {
+        return sqlState(error).equals("25P03");
     }
 
     /** Whether the database refused a message's own id or sequence number, so that waiting does not help. */

@@ -2,6 +2,7 @@ package postrider;
 
 import com.rabbitmq.client.AMQP;
 import com.rabbitmq.client.Connection;
+import com.rabbitmq.client.DefaultConsumer;
 import com.rabbitmq.client.ShutdownSignalException;
 import java.io.IOException;
 import java.lang.System.Logger.Level;
@@ -57,6 +58,26 @@ final class Queues {
             return count;
         } catch (IOException | ShutdownSignalException refused) {
             return null;
+        }
+    }
+
+    /**
+     * Returns whether a second consumer shows in the count. A quorum queue with a single active consumer always reports
+     * one. The low priority keeps messages away from the second consumer.
+     */
+    boolean countsAllConsumers(Connection connection) {
+        try {
+            var channel = connection.createChannel();
+            try {
+                channel.basicQos(1);
+                channel.basicConsume(name, false, Map.of("x-priority", -1), new DefaultConsumer(channel));
+                var declared = channel.queueDeclarePassive(name);
+                return declared != null && declared.getConsumerCount() >= 2;
+            } finally {
+                channel.abort();
+            }
+        } catch (IOException | ShutdownSignalException refused) {
+            return false;
         }
     }
 

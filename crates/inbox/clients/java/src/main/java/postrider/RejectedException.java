@@ -1,16 +1,16 @@
 package postrider;
 
-import java.time.Instant;
 import java.util.Locale;
 
-/** The message was not handled. Dead-letter it instead of acknowledging it. */
+/**
+ * The message cannot be handled now, or at all. {@link Inbox} throws this in place of a verdict, and the message must
+ * then not be acknowledged. A handler throws {@link #poison} to stop its message.
+ */
 public final class RejectedException extends RuntimeException {
     private static final long serialVersionUID = 1;
 
     /** Why a message was rejected. */
     public enum Reason {
-        /** The handler failed in every attempt. */
-        EXHAUSTED,
         /** The message can never be handled. */
         POISON,
         /** A message with the same id and a different body was handled before. */
@@ -25,18 +25,10 @@ public final class RejectedException extends RuntimeException {
     }
 
     private final Reason reason;
-    private final int attempts;
-    private final Instant firstFailedAt;
 
     RejectedException(Reason reason, String text) {
-        this(reason, text, null, 0, Instant.now());
-    }
-
-    RejectedException(Reason reason, String text, Throwable cause, int attempts, Instant firstFailedAt) {
-        super(text, cause);
+        super(text);
         this.reason = reason;
-        this.attempts = attempts;
-        this.firstFailedAt = firstFailedAt;
     }
 
     /** A handler throws this to skip the remaining attempts. */
@@ -46,13 +38,5 @@ public final class RejectedException extends RuntimeException {
 
     public Reason reason() {
         return reason;
-    }
-
-    public int attempts() {
-        return attempts;
-    }
-
-    public Instant firstFailedAt() {
-        return firstFailedAt;
     }
 }

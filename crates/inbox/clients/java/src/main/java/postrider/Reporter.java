@@ -145,12 +145,6 @@ final class Reporter {
             }
             case STOPPED -> logFailure(Level.ERROR,
                     job + " has stopped and waits for an operator, and `postrider inbox list` shows the reason", cause);
-            case UNATTENDED -> {
-                if (!job.isDone()) {
-                    logFailure(Level.WARNING, job + " is kept in this process, because runDue has not been called",
-                            cause);
-                }
-            }
             case FULL -> {
                 long now = System.nanoTime();
                 if (now - lastFull.getAndSet(now) >= FULL_LOG_NANOS) {

@@ -32,6 +32,7 @@ record Result(Kind kind, String text, Throwable error) {
         POISON, // The handler has given up or ended the transaction.
         CONFLICT, // A serialization failure or a deadlock occurred.
         LOST, // The handler lost its connection.
+        TIMED_OUT, // The handler has exceeded its time limit.
         INTERRUPTED, // A shutdown has ended a retry.
 
         // Storing has ended. It can also find that the message is a duplicate or stale.
@@ -42,7 +43,6 @@ record Result(Kind kind, String text, Throwable error) {
         HOLD, // Nothing was stored, because the aggregate is catching up.
         FULL, // The deferred messages are at their limit.
         LOCKED, // Another transaction has locked the aggregate.
-        UNATTENDED, // Nothing was stored, because nothing would retry it.
 
         // An attempt or a step could not use the database.
         CROWDED, // No connection was free, while the database was answering other transactions.

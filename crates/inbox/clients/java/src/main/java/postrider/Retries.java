@@ -4,27 +4,24 @@ import java.util.List;
 import java.util.concurrent.CountDownLatch;
 import java.util.concurrent.TimeUnit;
 
-/** Runs the deferred messages that are due. It is thread-safe. */
+/** Runs the deferred messages that are due, on workers of its own. It is thread-safe. */
 final class Retries {
     private static final long POLL_MILLIS = 1000;
 
+    final Crew crew;
+
     private final Runner runner;
+    private final Handler handler;
     private final Outage outage = new Outage("cannot look for deferred messages");
     private final CountDownLatch stopping = new CountDownLatch(1);
     /** When one of the idle workers next looks for a due message. */
     private long nextPoll = System.nanoTime();
 
-    Retries(Runner runner) {
+    /** A worker runs {@code whenIdle} after it has found nothing due, and {@code onFailure} if an error ends it. */
+    Retries(Runner runner, Handler handler, Runnable whenIdle, Runnable onFailure) {
         this.runner = runner;
-    }
-
-    /** The life of one of a loop's retry workers. The idle ones together look for a due message once a second. */
-    void work(Handler handler, int workers) throws InterruptedException {
-        while (awaitPoll()) {
-            if (runDue(handler) == 0 && runner.calls.transactions instanceof Pool pool) {
-                pool.shrinkTo(workers + 1); // This leaves one for each ordinary worker, and one for the next poll.
-            }
-        }
+        this.handler = handler;
+        this.crew = new Crew("postrider-retry-worker", () -> work(whenIdle), onFailure, this::isStopped);
     }
 
     /** Lets the running handlers finish, and starts no others. */
@@ -38,38 +35,44 @@ final class Retries {
     }
 
     /** Runs retries until none is due or the database is unusable, and returns their number. */
-    int runDue(Handler handler) throws InterruptedException {
+    int runDue() throws InterruptedException {
         int count = 0;
         for (var verdict = ""; !verdict.equals("idle");) {
-            verdict = step(handler, verdict.equals("alone"));
+            verdict = step(verdict.equals("alone"));
             if (verdict.equals("retry")) {
                 count++;
-            } else if (verdict.equals("slow")) {
-                runner.calls.watchdog.heartbeats.terminate();
             }
         }
         return count;
     }
 
-    /** Calls inbox_take, runs the message if it returns one, and returns its verdict. */
-    private String step(Handler handler, boolean alone) throws InterruptedException {
-        var turn = runner.turn(alone);
-        turn.lockInterruptibly();
-        Deferrals.Take take;
-        try {
-            take = take(alone);
-            if (take.job() != null && alone) {
-                retry(take.job(), handler);
+    /** The life of a worker. The idle ones together look for a due message once a second. */
+    private void work(Runnable whenIdle) throws InterruptedException {
+        while (awaitPoll()) {
+            if (runDue() == 0 && !isStopped()) {
+                whenIdle.run();
             }
+        }
+    }
+
+    /** Calls inbox_take, runs the message if it returns one, and returns its verdict. */
+    private String step(boolean alone) throws InterruptedException {
+        var pass = runner.gate.enter(alone);
+        try {
+            var take = take(alone);
+            if (take.job() != null) {
+                if (alone) {
+                    take.job().pass = pass;
+                } else {
+                    pass.release(); // Conflicts can make the message run alone later.
+                    pollAfter(0); // There may be work for another worker too.
+                }
+                retry(take.job(), () -> {});
+            }
+            return take.verdict();
         } finally {
-            turn.unlock();
+            pass.release();
         }
-        // Conflicts can make a message run alone later, and a shared lock cannot be upgraded.
-        if (take.job() != null && !alone) {
-            pollAfter(0); // There may be work for another worker too.
-            retry(take.job(), handler);
-        }
-        return take.verdict();
     }
 
     private Deferrals.Take take(boolean alone) throws InterruptedException {
@@ -91,13 +94,21 @@ final class Retries {
     }
 
     /** Keeps trying through an outage, because an attempt that is never settled looks like a crash. */
-    private void retry(Job job, Handler handler) throws InterruptedException {
+    private void retry(Job job, Workers.Work first) throws InterruptedException {
+        var worker = Thread.currentThread();
+        boolean isReplaced = false;
         try {
+            first.run();
             while (!job.isDone() && !stopping.await(job.due - System.nanoTime(), TimeUnit.NANOSECONDS)) {
-                runner.advance(List.of(job), handler);
+                runner.advance(List.of(job), handler, rest -> crew.replace(worker, () -> retry(job, rest)));
             }
+        } catch (Crew.Replaced replaced) {
+            isReplaced = true;
+            throw replaced;
         } finally {
-            runner.abandon(List.of(job));
+            if (!isReplaced) {
+                runner.abandon(List.of(job));
+            }
         }
     }
 

@@ -4,7 +4,6 @@ import com.rabbitmq.client.Envelope;
 import com.rabbitmq.client.LongString;
 import java.util.List;
 import java.util.Map;
-import java.util.Objects;
 import java.util.Optional;
 
 /**
@@ -19,25 +18,11 @@ record Route(String exchange, String key) {
             return message;
         }
         var headers = message.headers();
-        var parked = parked(message);
-        // A route through the default exchange comes last, because it may be that of an earlier return.
-        return parked.filter(Route::hasExchange)
-                .or(() -> of(headers.get("postrider_exchange"), headers.get("postrider_routing_key")))
-                .or(() -> deadLettered(headers, parked.map(Route::key).orElse(envelope.getRoutingKey())))
-                .or(() -> parked)
+        return of(headers.get("postrider_exchange"), headers.get("postrider_routing_key"))
+                .or(() -> deadLettered(headers, envelope.getRoutingKey()))
                 .map(it -> new Envelope(envelope.getDeliveryTag(), envelope.isRedeliver(), it.exchange, it.key))
                 .map(it -> new Message(message.id(), message.type(), headers, message.body(), message.properties(), it))
                 .orElse(message);
-    }
-
-    /** Ignores headers that were copied from another message. Releases before 0.12 recorded no id. */
-    private static Optional<Route> parked(Message message) {
-        var headers = message.headers();
-        var id = headers.get("inbox_parked_message_id");
-        boolean isOwn = id == null ? names(headers.get("inbox_parked_queue"), message.envelope().getRoutingKey())
-                : names(id, Objects.toString(message.id(), ""));
-        return isOwn ? of(headers.get("inbox_parked_exchange"), headers.get("inbox_parked_routing_key"))
-                : Optional.empty();
     }
 
     /** The route by which the message had reached the queue before the broker dead-lettered it. */

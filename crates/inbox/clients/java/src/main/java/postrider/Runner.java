@@ -3,13 +3,10 @@ package postrider;
 import java.lang.System.Logger;
 import java.lang.System.Logger.Level;
 import java.sql.SQLException;
-import java.time.Instant;
 import java.util.List;
 import java.util.Objects;
 import java.util.concurrent.TimeUnit;
-import java.util.concurrent.locks.Lock;
-import java.util.concurrent.locks.ReadWriteLock;
-import java.util.concurrent.locks.ReentrantReadWriteLock;
+import postrider.Progress.JobResult;
 import postrider.Result.Kind;
 import postrider.Step.Action;
 
@@ -24,21 +21,25 @@ final class Runner {
     final Reporter reporter;
     final Attempt attempt;
     final Deferrals deferrals;
-    /** A loop always runs its retries. */
-    boolean isLoop;
+    /** Deliveries and retries share it. */
+    final Gate gate;
 
     private final Inbox inbox;
     private final Options options;
     private final Policy policy;
     private final Notes notes;
-    /** Deliveries and retries share it. It is fair, so no handler starts while one is waiting to run alone. */
-    private final ReadWriteLock gate;
 
-    Runner(Inbox inbox, Options options, Calls calls) {
-        this(inbox, options, calls, inbox.source(), new ReentrantReadWriteLock(true));
+    /** Replaces a worker whose handler hangs. Another thread calls it, and it must not wait. */
+    interface Relief {
+        /** The new worker must run {@code rest} in place of the call of {@code advance}, and then go on as usual. */
+        void takeOver(Workers.Work rest);
     }
 
-    private Runner(Inbox inbox, Options options, Calls calls, String queue, ReadWriteLock gate) {
+    Runner(Inbox inbox, Options options, Calls calls) {
+        this(inbox, options, calls, inbox.source(), new Gate());
+    }
+
+    private Runner(Inbox inbox, Options options, Calls calls, String queue, Gate gate) {
         this.inbox = inbox;
         this.options = options;
         this.calls = calls;
@@ -55,11 +56,6 @@ final class Runner {
         return new Runner(inbox, options, calls, name, gate);
     }
 
-    /** The lock that a handler holds. */
-    Lock turn(boolean alone) {
-        return alone ? gate.writeLock() : gate.readLock();
-    }
-
     /** Prepares for consuming, and throws unless the database accepts a claim. The trial claim is rolled back. */
     void check(boolean hasPartitions) throws SQLException {
         reporter.metrics();
@@ -68,14 +64,15 @@ final class Runner {
             if (hasPartitions) {
                 deferrals.adoptPartitions();
             }
-            warnOfStranded();
+            deferrals.warnOfStranded();
         } catch (Exception error) {
             throw error instanceof SQLException own ? own : new SQLException(Query.describe(error), error);
         }
     }
 
-    void warnOfStranded() {
-        deferrals.warnOfStranded(isAttended());
+    /** Like the next method, on a thread that cannot be replaced. A timeout is recorded when the handler returns. */
+    void advance(List<Job> jobs, Handler handler) throws InterruptedException {
+        advance(jobs, handler, null);
     }
 
     /**
@@ -85,19 +82,24 @@ final class Runner {
      * aggregate, which were rolled back with it.
      *
      * <p>If a handler has failed and also interrupted its thread, this records the failure before it throws.
+     *
+     * @throws Crew.Replaced if a handler has timed out, and the relief has taken over
      */
-    void advance(List<Job> jobs, Handler handler) throws InterruptedException {
+    void advance(List<Job> jobs, Handler handler, Relief relief) throws InterruptedException {
         var job = jobs.getFirst();
         job.tried = true;
-        if (job.step.action() == Action.WAIT) {
-            for (var ended : attemptInTurn(jobs, handler)) {
-                ended.job().history.inPlace = staysInPlace(ended.job());
-                decide(ended.job(), ended.result());
-            }
+        conclude(jobs, job.step.action() == Action.WAIT ? attemptInTurn(jobs, handler, relief) : List.of());
+    }
+
+    /** Records the results of an attempt, and stores the first job if that is its next step. */
+    private void conclude(List<Job> jobs, List<JobResult> results) throws InterruptedException {
+        for (var ended : results) {
+            ended.job().history.inPlace = staysInPlace(ended.job());
+            decide(ended.job(), ended.result());
         }
         var interrupted = jobs.stream().filter(it -> it.interrupt != null).findFirst().orElse(null);
         if (interrupted == null) {
-            store(job);
+            store(jobs.getFirst());
             return;
         }
         // The job gets no turn of its own, so it is stored now unless it would overtake another.
@@ -112,9 +114,6 @@ final class Runner {
     void decide(Job job, Result result) {
         job.result = result;
         job.step = policy.next(job.step, job.history, result);
-        if (job.firstFailedAt == null && job.history.failures > 0) {
-            job.firstFailedAt = Instant.now();
-        }
         job.due = System.nanoTime() + TimeUnit.MILLISECONDS.toNanos(Outage.jittered(job.step.pauseMillis()));
         reporter.report(job);
     }
@@ -128,7 +127,7 @@ final class Runner {
                 notes.cancelNote(job);
                 if (job.taken != null && !job.isDone()) {
                     decide(job, new Result(Kind.INTERRUPTED));
-                    decide(job, deferrals.save(job));
+                    decide(job, deferrals.save(job, attempt.takesTurns()));
                 }
             }
         } catch (Exception error) {
@@ -138,23 +137,26 @@ final class Runner {
         }
     }
 
-    /** Whether something retries the messages that are stored. */
-    private boolean isAttended() {
-        return isLoop || options.runsRetries;
-    }
-
     /** After an interrupt, this process makes no further attempt. */
     private boolean staysInPlace(Job job) {
         return attempt.isSerial && job.taken == null && job.message.aggregate() == null && job.interrupt == null;
     }
 
-    private List<Progress.JobResult> attemptInTurn(List<Job> jobs, Handler handler) throws InterruptedException {
-        var turn = turn(jobs.getFirst().isAlone());
-        turn.lockInterruptibly();
+    private List<JobResult> attemptInTurn(List<Job> jobs, Handler handler, Relief relief) throws InterruptedException {
+        var first = jobs.getFirst();
+        var pass = first.pass != null && first.pass.isHeld() ? first.pass : gate.enter(first.isAlone());
         try {
-            return attempt.run(jobs, handler, isAttended());
+            return attempt.run(jobs, handler, results -> {
+                pass.release();
+                if (relief != null) {
+                    relief.takeOver(() -> conclude(jobs, results));
+                }
+                return relief != null;
+            });
         } finally {
-            turn.unlock();
+            if (pass != first.pass) {
+                pass.release();
+            }
         }
     }
 
@@ -167,14 +169,7 @@ final class Runner {
     /** Performs the step of storing, and turns an error of the database into its result. */
     private Result save(Job job) throws InterruptedException {
         try {
-            if (isAttended()) {
-                return deferrals.save(job);
-            }
-            if ("failed".equals(job.step.reason()) || "poison".equals(job.step.reason())) {
-                notes.setBaseline(job);
-            }
-            notes.cancelNote(job);
-            return new Result(Kind.UNATTENDED);
+            return deferrals.save(job, attempt.takesTurns());
         } catch (Exception error) {
             Workers.throwIfInterrupted(error);
             if (error instanceof Calls.Crowded) {

@@ -21,6 +21,7 @@ import org.springframework.util.ReflectionUtils;
 final class SpringHooks implements TransactionSynchronization, PriorityOrdered {
     private final Connection database;
     private final DataSource source;
+    private final CurrentCommit.Work work = CurrentCommit.get();
     private boolean isCommitted;
     /** Why the commit was not confirmed. */
     private SQLException refusal;
@@ -36,6 +37,9 @@ final class SpringHooks implements TransactionSynchronization, PriorityOrdered {
             var hooks = removeAll();
             TransactionSynchronizationManager.registerSynchronization(this);
             hooks.forEach(hook -> TransactionSynchronizationManager.registerSynchronization(isolated(hook)));
+            if (work != null) {
+                work.beforeHooks(database);
+            }
         }
         try {
             commit.run();
@@ -54,16 +58,20 @@ final class SpringHooks implements TransactionSynchronization, PriorityOrdered {
         return HIGHEST_PRECEDENCE;
     }
 
-    /** Spring's commit or rollback would wait behind the COPY of a {@code beforeCommit} hook. */
+    /** Spring has called the {@code beforeCommit} of all hooks by now. */
     @Override
     public void beforeCompletion() {
-        Copies.closeIfLeftOpen(database);
+        if (work != null) {
+            work.afterHooks(database);
+        }
     }
 
     @Override
     public void afterCommit() {
         try {
-            CurrentCommit.confirm(database, source);
+            if (work != null) {
+                work.confirm(database, source);
+            }
             isCommitted = true;
         } catch (SQLException error) {
             refusal = error;

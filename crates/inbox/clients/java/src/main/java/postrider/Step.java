@@ -4,14 +4,14 @@ package postrider;
  * What the runner does next with a message.
  *
  * @param cause the result that has led to this step, or {@link Result#NONE}
- * @param reason the reason that is stored with the message or given to the caller, or null
+ * @param reason the reason that is stored with the message, or null
  * @param pauseMillis the time before the action, without jitter
  * @param problem why the loop is not ready meanwhile, or null
  * @param outcome what the application is told now, or null
  */
 record Step(Action action, Result cause, String reason, long pauseMillis, String problem, String outcome) {
-    /** Waiting is followed by an attempt. Only a processor that stores nothing rejects a message. */
-    enum Action { ACKNOWLEDGE, WAIT, STORE, REJECT }
+    /** Waiting is followed by an attempt. */
+    enum Action { ACKNOWLEDGE, WAIT, STORE }
 
     static Step acknowledge() {
         return new Step(Action.ACKNOWLEDGE, Result.NONE, null, 0, null, null);
@@ -27,10 +27,6 @@ record Step(Action action, Result cause, String reason, long pauseMillis, String
 
     static Step store(Result cause, String reason) {
         return new Step(Action.STORE, cause, reason, 0, null, null);
-    }
-
-    static Step reject(Result cause, String reason) {
-        return new Step(Action.REJECT, cause, reason, 0, null, reason);
     }
 
     Step reporting(String newOutcome) {

@@ -12,6 +12,7 @@ import java.time.Instant;
 import java.time.temporal.ChronoUnit;
 import java.util.ArrayList;
 import java.util.Date;
+import java.util.EnumSet;
 import java.util.HashMap;
 import java.util.HexFormat;
 import java.util.List;
@@ -108,18 +109,25 @@ public final class Testing {
             throws Exception {
         var job = new Job(message, null);
         var thrown = new ArrayList<Throwable>();
-        new Processor(inbox, transactions).runner.advance(List.of(job), (delivered, database) -> {
+        // A test may stop in a debugger.
+        var runner = new Processor(inbox, transactions).handlerTimeout(Processor.LONGEST_TIMEOUT).runner;
+        var results = runner.attempt.run(List.of(job), (delivered, database) -> {
             try {
                 handler.handle(delivered, database);
             } catch (Exception | Error error) {
                 thrown.add(error);
                 throw error;
             }
-        });
-        if (job.isDone() && thrown.isEmpty()) {
-            return job.verdict();
+        }, _ -> false);
+        var result = results.getFirst().result();
+        if (EnumSet.of(Result.Kind.PROCESS, Result.Kind.DUPLICATE, Result.Kind.STALE).contains(result.kind())) {
+            return Verdict.valueOf(result.kind().name());
         }
-        var failure = thrown.isEmpty() ? ownFailure(job) : thrown.getFirst();
+        runner.abandon(List.of(job));
+        if (job.interrupt != null) {
+            Thread.currentThread().interrupt();
+        }
+        var failure = thrown.isEmpty() ? ownFailure(job, result) : thrown.getFirst();
         if (failure instanceof Error error) {
             throw error;
         }
@@ -127,16 +135,17 @@ public final class Testing {
     }
 
     /** Says why an attempt has failed although its handler has thrown nothing. */
-    private static Throwable ownFailure(Job job) {
-        var result = job.result;
-        if (job.step.cause().kind() == Result.Kind.EARLY) {
-            return job.rejection("early");
-        }
+    private static Throwable ownFailure(Job job, Result result) {
         if (result.kind() == Result.Kind.OUTAGE && Query.sqlState(result.error()).matches("3F000|42883")) {
             return new IllegalStateException("this database has no inbox: call Testing.install first", result.error());
         }
-        var error = result.error() != null ? result.error() : job.step.cause().error();
-        return error != null ? error : new IllegalStateException(job + " waits for another message or transaction");
+        return switch (result.kind()) {
+            case EARLY -> new RejectedException(RejectedException.Reason.EARLY, result.text());
+            case MISMATCH -> new RejectedException(RejectedException.Reason.MISMATCH, result.text());
+            case INVALID, CRASHED, WORN -> RejectedException.poison(result.text());
+            default -> result.error() != null ? result.error()
+                    : new IllegalStateException(job + " waits for another message or transaction");
+        };
     }
 
     /** Opens a transaction on the connection, or a savepoint if the test has one open. */
@@ -144,7 +153,7 @@ public final class Testing {
         var test = Thread.currentThread();
         return work -> {
             if (Thread.currentThread() != test) {
-                throw new IllegalStateException("heartbeats do not use a test's connection");
+                throw new IllegalStateException("only the test's thread may use its connection");
             }
             boolean autoCommit = database.getAutoCommit();
             database.setAutoCommit(false);

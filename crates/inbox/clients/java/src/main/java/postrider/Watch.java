@@ -3,52 +3,46 @@ package postrider;
 import java.sql.Connection;
 import java.sql.SQLException;
 import java.time.Duration;
-import java.util.ArrayList;
-import java.util.List;
-import java.util.concurrent.ThreadLocalRandom;
-import java.util.concurrent.TimeUnit;
+import java.util.concurrent.TimeoutException;
 import java.util.function.BooleanSupplier;
 import postrider.Judge.Decision;
 import postrider.Judge.Phase;
-import postrider.Judge.Seen;
-import postrider.Judge.Waiting;
 
 /**
- * What the {@link Watchdog} knows about one transaction. It is thread-safe. Points in time are those of
- * {@link System#nanoTime}.
+ * What {@link Deadlines} knows about one transaction. The worker creates it, and it is thread-safe. Points in time are
+ * those of {@link System#nanoTime}.
  */
 final class Watch {
-    private static final Duration HEARTBEAT_LIMIT = Duration.ofSeconds(10);
     private static final Duration ABORTED_LIMIT = Duration.ofSeconds(5);
-    /** A probe that has taken this long was waiting for a statement. */
-    private static final long BLOCKED_NANOS = TimeUnit.MILLISECONDS.toNanos(1);
+    /** For how long another thread may take to finish a COPY after the handler has ended. */
+    private static final Duration COPY_LIMIT = Duration.ofMillis(250);
 
-    /** Identifies the transaction's session, which holds an advisory lock with this number. */
-    final int number = ThreadLocalRandom.current().nextInt(1, Integer.MAX_VALUE);
     final long started = System.nanoTime();
-    final boolean isHeartbeat;
     final Proof proof = new Proof();
-    private final BooleanSupplier isShuttingDown = Workers.shutdownSignal();
-
     /** Null while the transaction waits for a connection. Only the worker may call its methods. */
     volatile Connection connection;
-    volatile long connected;
+    /** The server has said that the transaction is no longer in progress. */
+    volatile boolean hasEnded;
 
+    private final Thread worker = Thread.currentThread();
+    private final BooleanSupplier isShuttingDown = Workers.shutdownSignal();
+    private final Options options;
     private final Runnable onAnswer;
     private volatile WatchedConnection watched;
-    private Phase phase;
-    private boolean isAborted;
-    /** The time since the last sign of life. It is a sum of ticks, so it does not grow while the process is stalled. */
+    private Phase phase = Phase.STARTING;
+    private long phaseStarted;
+    /** The time since the last answer. It is a sum of ticks, so it does not grow while the process is stalled. */
     private Duration waited = Duration.ZERO;
-    private long signsOfLife;
-    private final List<Seen> seen = new ArrayList<>();
-    private volatile Waiting waiting = Waiting.NO;
+    private boolean isAborted;
+    private Runnable onTimeout;
+    private TimeoutException timeout;
+    private boolean awaitsCopy;
+    /** The worker's interrupt flag was set by this class, and not by the application. */
+    private boolean hasInterrupted;
 
-    /** Takes a function that hears whenever the database answers, unless this is a heartbeat. */
-    Watch(boolean isHeartbeat, Runnable onAnswer) {
-        this.isHeartbeat = isHeartbeat;
+    Watch(Options options, Runnable onAnswer) {
+        this.options = options;
         this.onAnswer = onAnswer;
-        this.phase = isHeartbeat ? Phase.HEARTBEAT : Phase.STARTING;
     }
 
     synchronized Phase phase() {
@@ -59,6 +53,11 @@ final class Watch {
         return isAborted;
     }
 
+    /** The error of a call that has exceeded its time limit, or null. */
+    synchronized TimeoutException timeout() {
+        return timeout;
+    }
+
     /**
      * Names the connection, on the worker's thread. An implementation of {@link Transactions} that repeats the work can
      * name another.
@@ -67,87 +66,118 @@ final class Watch {
         // This can wait for the pool, so it must not hold the lock.
         var found = database == null ? null : WatchedConnection.behind(database);
         synchronized (this) {
-            connected = System.nanoTime();
+            if (timeout != null) {
+                throw new SQLException(timeout.getMessage());
+            }
             watched = found;
             connection = database;
             isAborted = false;
-            phase = isHeartbeat ? Phase.HEARTBEAT : Phase.STARTING;
-            showLife();
+            begin(Phase.STARTING);
         }
     }
 
     synchronized void begin(Phase next) {
-        if (!isHeartbeat && !isAborted) {
-            phase = next;
-            showLife();
+        if (!isAborted) {
+            phase = next == Phase.COMMIT && proof.ticket() == null ? Phase.LIBRARY : next;
+            phaseStarted = System.nanoTime();
+            waited = Duration.ZERO;
+            hasEnded = false;
         }
     }
 
-    /** Records that the database has answered a statement, or is working on one. */
+    /** Records that the database has answered a statement of the library. */
     synchronized void answered() {
-        if (!isHeartbeat && !isAborted) {
-            showLife();
+        if (!isAborted) {
+            waited = Duration.ZERO;
             onAnswer.run();
         }
     }
 
-    /** A heartbeat reads this before it asks the server, and passes it to {@link #observed}. */
-    synchronized long signsOfLife() {
-        return signsOfLife;
+    /** Starts the time limit. If another thread finds it exceeded, that thread runs the action. */
+    synchronized void beginHandler(Runnable action) {
+        onTimeout = action;
+        begin(Phase.HANDLER);
     }
 
-    synchronized void observed(Seen state, long signsBefore) {
-        if (state == Seen.WORKING) {
-            answered();
-        } else if (signsBefore == signsOfLife) {
-            seen.add(state);
-            if (seen.size() > 2) {
-                seen.remove(0);
-            }
+    /** Starts the time limit anew for the hooks that run before the commit, if a handler can have left any. */
+    synchronized void beginHooks() {
+        if (onTimeout != null) {
+            begin(Phase.HANDLER);
         }
     }
 
-    synchronized boolean awaitsStandby() {
-        return !seen.isEmpty() && seen.getLast() == Seen.COMMITTING;
+    /** Ends the time limit. If it was exceeded, this closes the connection and returns false. */
+    boolean endHandler() {
+        synchronized (this) {
+            if (timeout == null && phase == Phase.HANDLER && isLate()) {
+                timeout = options.timeout();
+                isAborted = true;
+            }
+            clearOwnInterrupt();
+            begin(Phase.LIBRARY);
+            if (timeout == null) {
+                return true;
+            }
+        }
+        watched.abort(); // The pool must not get the connection back before it is closed.
+        return false;
     }
 
-    /** Adds a tick to the wait, and judges it. */
-    synchronized Decision tick(Duration tick, Options options, boolean answered) {
+    /**
+     * Closes the connection if the application has left a COPY open, and returns whether it did. It sends no statement.
+     *
+     * <p>The driver makes every call wait behind a COPY, even after the connection is closed. Only an interrupt ends
+     * that wait, so the worker waits here, where {@link #tick} can interrupt it.
+     */
+    boolean closeIfCopying() {
+        var driver = watched.driver();
+        if (driver == null || driver.getQueryExecutor().isClosed()) {
+            return false;
+        }
+        setAwaitsCopy(true);
+        try {
+            driver.getQueryExecutor().processNotifies();
+            return false;
+        } catch (SQLException error) {
+            watched.closeSocket();
+            return !Query.isDisconnection(error);
+        } finally {
+            setAwaitsCopy(false);
+        }
+    }
+
+    /** Adds a tick to the wait, and judges it. It carries out a timeout by itself. */
+    synchronized Decision tick(Duration tick, boolean answered) {
         waited = waited.plus(tick);
-        boolean late = waited.compareTo(limit(options.deadline())) > 0;
-        // Without a statement timeout, the library's statements may take any time too.
-        var judged = phase == Phase.LIBRARY && options.statementTimeoutMillis == 0 ? Phase.COMMIT : phase;
-        // The driver does not show the bytes that move during a statement.
-        var decision = Judge.judge(judged, late, seen, waiting, false, answered, isShuttingDown.getAsBoolean());
-        boolean isQuiet = connection != null && !isHeartbeat && !isAborted && waited.compareTo(tick) > 0;
-        if (isQuiet && waiting != Waiting.YES) {
-            if (waiting == Waiting.NO) {
-                waiting = Waiting.YES; // This holds until the probe returns.
-            }
-            Background.THREADS.execute(this::probe);
+        if (timeout != null) {
+            return Decision.TIME_OUT;
+        } else if (awaitsCopy && waited.compareTo(COPY_LIMIT) > 0) {
+            interruptWorker();
+        }
+        var decision = Judge.judge(phase, isLate(), answered, hasEnded, isShuttingDown.getAsBoolean());
+        if (decision == Decision.TIME_OUT) {
+            timeout = options.timeout();
+            timeout.setStackTrace(worker.getStackTrace()); // This shows where the handler hangs.
+            isAborted = true;
+            Background.THREADS.execute(watched::discard);
+            onTimeout.run();
+            interruptWorker();
         }
         return decision;
     }
 
     /**
-     * Closes the socket in the background. This ends any wait, and a pool then discards the connection. Returns false
-     * if that was done before, or if there is no connection yet: only the data source can end that wait.
+     * Closes the socket in the background. This ends any wait, and a pool then discards the connection. Without a
+     * connection it does nothing, because only the data source can end that wait.
      */
-    synchronized boolean abort() {
-        if (connection == null || isAborted) {
-            return false;
+    synchronized void abort() {
+        if (connection != null && !isAborted) {
+            if (phase != Phase.STARTING) {
+                begin(Phase.ABORTED);
+            }
+            isAborted = true;
+            Background.THREADS.execute(watched::abort);
         }
-        if (phase != Phase.STARTING && !isHeartbeat) {
-            begin(Phase.ABORTED);
-        }
-        isAborted = true;
-        Background.THREADS.execute(watched::abort);
-        return true;
-    }
-
-    Integer backendPid() {
-        var current = watched;
-        return current == null ? null : current.backendPid();
     }
 
     /** Lets the worker close the socket of the connection that it has attached. */
@@ -155,43 +185,29 @@ final class Watch {
         watched.closeSocket();
     }
 
-    private Duration limit(Duration deadline) {
-        if (phase == Phase.HEARTBEAT && HEARTBEAT_LIMIT.compareTo(deadline) < 0) {
-            return HEARTBEAT_LIMIT;
-        }
-        return phase == Phase.ABORTED ? ABORTED_LIMIT : deadline;
+    private boolean isLate() {
+        return switch (phase) {
+            case HANDLER, HOOKS -> System.nanoTime() - phaseStarted > options.handlerTimeout.toNanos();
+            case ABORTED -> waited.compareTo(ABORTED_LIMIT) > 0;
+            default -> waited.compareTo(options.deadline()) > 0;
+        };
     }
 
-    private synchronized void showLife() {
-        if (!isAborted) {
-            waited = Duration.ZERO;
-            signsOfLife++;
-            seen.clear();
-        }
+    private synchronized void setAwaitsCopy(boolean awaits) {
+        awaitsCopy = awaits;
+        waited = Duration.ZERO;
+        clearOwnInterrupt();
     }
 
-    /**
-     * Returns when the connection is not waiting for an answer.
-     *
-     * <p>An ORM's statements do not pass through the library. However, the driver holds a lock during each request,
-     * so a thread that asks for the session's warnings is blocked for just that long. It sends nothing.
-     * {@link Connection#getWarnings} would take a second lock, and keep the handler from cancelling its statement.
-     */
-    private void probe() {
-        var current = watched;
-        if (current != null && !current.isClosed()) {
-            if (current.driver() == null) {
-                waiting = Waiting.UNKNOWN;
-                return;
-            }
-            var driver = current.driver().getQueryExecutor();
-            long asked = System.nanoTime();
-            driver.getWarnings();
-            if (System.nanoTime() - asked > BLOCKED_NANOS && !driver.isClosed()) {
-                answered();
-            }
+    private void interruptWorker() {
+        hasInterrupted |= !worker.isInterrupted();
+        Workers.interrupt(worker);
+    }
+
+    private void clearOwnInterrupt() {
+        if (hasInterrupted) {
+            hasInterrupted = false;
+            Thread.interrupted();
         }
-        showLife();
-        waiting = Waiting.NO;
     }
 }

@@ -12,7 +12,7 @@ import org.postgresql.core.BaseConnection;
  * The parts of a worker's connection that other threads may use.
  *
  * <p>An application's wrapper can borrow its connection on first use, or choose one by the calling thread. A call from
- * the watchdog would then borrow a second connection. The worker therefore looks behind the wrapper in advance.
+ * another thread would then borrow a second connection. The worker therefore looks behind the wrapper in advance.
  *
  * @param handle is closed once the connection has gone back to its pool
  * @param driver is null if a wrapper hides it
@@ -42,11 +42,6 @@ record WatchedConnection(Connection handle, BaseConnection driver) {
         }
     }
 
-    /** Null if it is unknown. A pooler invents the number. */
-    Integer backendPid() {
-        return driver == null ? null : driver.getBackendPID();
-    }
-
     /** Closes the socket, unless the pool may have lent the connection to someone else. */
     void abort() {
         // A wrapper that does not answer is waiting for the running statement, so its connection has not gone back.
@@ -54,6 +49,16 @@ record WatchedConnection(Connection handle, BaseConnection driver) {
                 .completeOnTimeout(false, 1, TimeUnit.SECONDS);
         if (!isClosed.join()) {
             closeSocket();
+        }
+    }
+
+    /** Like {@link #abort}, for a worker that may never return. It also gives the pool its place back. */
+    void discard() {
+        abort();
+        try {
+            handle.close();
+        } catch (SQLException | RuntimeException error) {
+            System.getLogger("postrider").log(Level.DEBUG, "the pool has noticed that the connection is closed", error);
         }
     }
 

@@ -1,15 +1,12 @@
 package postrider;
 
 import java.nio.channels.ClosedByInterruptException;
-import java.util.ArrayList;
-import java.util.List;
 import java.util.concurrent.CompletionException;
 import java.util.concurrent.ExecutionException;
-import java.util.concurrent.atomic.AtomicReference;
 import java.util.function.BooleanSupplier;
 
 /**
- * The threads that a loop starts for its handlers. On them, an interrupt that stops the loop can be told from one that
+ * The threads that the library starts for its handlers. On them, an interrupt that stops the loop can be told from one that
  * a handler has caused. On a thread of the application, every interrupt is a request to stop.
  */
 final class Workers {
@@ -33,52 +30,40 @@ final class Workers {
         @Override
         public void interrupt() {
             synchronized (lock) {
-                if (inHandler || isCancelled) {
+                if (inHandler) {
                     super.interrupt();
                 }
             }
         }
 
-        void cancel() {
-            isCancelled = true;
-            interrupt();
+        void wake() {
+            super.interrupt();
         }
     }
 
     private Workers() {}
 
-    /**
-     * Runs {@code own} on this thread and {@code work} on {@code count} new ones, and returns when all have ended. An
-     * exception in one of them calls {@code stop}, and is thrown here.
-     */
-    static void runBeside(Work own, String name, int count, Work work, Runnable stop) throws InterruptedException {
-        var failure = new AtomicReference<Throwable>();
-        var others = new ArrayList<Worker>();
-        var shutdown = SHUTDOWN.get();
-        for (int number = 1; number <= count; number++) {
-            others.add(new Worker(() -> {
-                SHUTDOWN.set(shutdown);
-                try {
-                    work.run();
-                } catch (InterruptedException | RuntimeException | Error error) {
-                    failure.compareAndSet(null, error);
-                    stop.run();
-                }
-            }, name + "-" + number));
+    /** The thread is a daemon, so that a handler that hangs does not keep the process alive. */
+    static Thread create(String name, Runnable life) {
+        var worker = new Worker(life, name);
+        worker.setDaemon(true);
+        return worker;
+    }
+
+    /** Asks a worker to stop. It has no effect on a thread of the application. */
+    static void cancel(Thread thread) {
+        if (thread instanceof Worker worker) {
+            worker.isCancelled = true;
+            worker.wake();
         }
-        others.forEach(Thread::start);
-        try {
-            own.run();
-            join(others);
-        } finally {
-            stop.run();
-            others.forEach(Worker::cancel);
-            join(others);
-        }
-        if (failure.get() instanceof InterruptedException interrupt) {
-            throw interrupt;
-        } else if (failure.get() != null) {
-            throw new IllegalStateException("a worker failed", failure.get());
+    }
+
+    /** Interrupts a thread, even if it is a worker outside a handler. */
+    static void interrupt(Thread thread) {
+        if (thread instanceof Worker worker) {
+            worker.wake();
+        } else {
+            thread.interrupt();
         }
     }
 
@@ -91,7 +76,7 @@ final class Workers {
         return isCancelled(Thread.currentThread());
     }
 
-    /** Says when this thread and the workers that it starts are shutting down. Returns the value to restore. */
+    /** Says when this thread is shutting down. Returns the value to restore. */
     static BooleanSupplier setShutdown(BooleanSupplier isShuttingDown) {
         var outer = SHUTDOWN.get();
         SHUTDOWN.set(isShuttingDown);
@@ -147,11 +132,5 @@ final class Workers {
         return Query.causes(error)
                 .takeWhile(cause -> !(cause instanceof ExecutionException || cause instanceof CompletionException))
                 .anyMatch(it -> it instanceof InterruptedException || it instanceof ClosedByInterruptException);
-    }
-
-    private static void join(List<Worker> threads) throws InterruptedException {
-        for (var thread : threads) {
-            thread.join();
-        }
     }
 }

@@ -13,17 +13,17 @@
  * <dt>Telemetry
  * <dd>Health, Metrics, Tracing, GlobalTelemetry, Outage
  * <dt>Database
- * <dd>Query, Transactions, SpringTransactions, SpringHooks, Pool, Hikari, Loan, Copies, Proof, CurrentCommit,
+ * <dd>Query, Transactions, SpringTransactions, SpringHooks, Pool, Hikari, Loan, Setup, Proof, CurrentCommit,
  * DatabaseUrl, UrlParts, Redaction
  * <dt>Outbox
  * <dd>Outbox, EventChecks, Cause, SpringScope
- * <dt>Watchdog
- * <dd>Judge, Watch, Watchdog, Heartbeats, SessionQueries, Calls
+ * <dt>Deadlines
+ * <dd>Judge, Watch, WatchedConnection, Deadlines, Calls
  * <dt>Handling
- * <dd>Job, Result, Step, Policy, Claim, Progress, Attempt, Runner, Scheduler, Turns, Workers, Notes,
- * Deferrals, StoredProperties, Retries, Reporter, Callbacks
+ * <dd>Job, Result, Step, Policy, Claim, Progress, Attempt, Runner, Scheduler, Turns, Gate, Workers, Crew, Notes,
+ * Deferrals, StoredProperties, Deliveries, Retries, Reporter, Callbacks
  * <dt>Broker
- * <dd>Broker, Queues, Subscription, Acknowledgements, AmqpUrl, Handover, Intake
+ * <dd>Broker, Queues, Subscription, Acknowledgements, AmqpUrl, TolerantFactory, Handover, Intake
  * </dl>
  */
 package postrider;

@@ -4,6 +4,7 @@ import static org.junit.jupiter.api.Assertions.assertEquals;
 import static org.junit.jupiter.api.Assertions.assertFalse;
 import static org.junit.jupiter.api.Assertions.assertThrows;
 import static org.junit.jupiter.api.Assertions.assertTrue;
+import static postrider.Subject.onWorkers;
 
 import com.rabbitmq.client.Envelope;
 import io.opentelemetry.sdk.trace.SdkTracerProvider;
@@ -15,7 +16,6 @@ import java.net.URLClassLoader;
 import java.nio.channels.ClosedByInterruptException;
 import java.sql.Connection;
 import java.sql.SQLException;
-import java.time.Duration;
 import java.util.ArrayList;
 import java.util.Base64;
 import java.util.Collections;
@@ -56,17 +56,12 @@ class ApplicationTest {
     }
 
     private static Processor processor(Transactions transactions) {
-        return new Processor(new Inbox(UUID.randomUUID().toString()), transactions).attempts(1)
-                .retryFor(Duration.ofDays(1));
+        return new Processor(new Inbox(UUID.randomUUID().toString()), transactions).attempts(1);
     }
 
     private static Message message(Object aggregate) {
         Map<String, Object> headers = Map.of("aggregate_type", "order", "aggregate_id", aggregate);
         return new Message(UUID.randomUUID().toString(), "placed", headers, "secret".getBytes());
-    }
-
-    private static void onWorkers(int count, Workers.Work work) throws InterruptedException {
-        Workers.runBeside(() -> { }, "test", count, work, () -> { });
     }
 
     /** Throws a checked exception without declaring it, as Kotlin does. */
@@ -116,14 +111,6 @@ class ApplicationTest {
         };
         onWorkers(4, () -> processor.process(message(UUID.randomUUID()), add));
         assertEquals(4, total.get());
-
-        for (int aggregate = 0; aggregate < 4; aggregate++) {
-            processor.process(message(aggregate), (message, database) -> raise(new IllegalStateException("down")));
-        }
-        pool.run(new Query("update postrider.inbox_deferred set due_at = now() where consumer = ?",
-                processor.inbox().consumer())::fetch);
-        onWorkers(4, () -> processor.runDue(add));
-        assertEquals(8, total.get());
     }
 
     @Test
@@ -163,7 +150,7 @@ class ApplicationTest {
         var worker = new AtomicInteger();
         onWorkers(2, () -> {
             if (worker.getAndIncrement() == 0) {
-                processor.runDue(meet);
+                Subject.runDue(processor, meet);
             } else {
                 processor.process(message(1), meet);
             }
@@ -219,7 +206,7 @@ class ApplicationTest {
             });
             processor.check();
             recorded.clear();
-            processor.runDue((message, database) -> { });
+            Subject.runDue(processor, Subject.SUCCEED);
             processor.process(message(1), (message, database) -> { });
         }
         assertEquals(List.of(false, true, true), recorded); // The last transaction proves the commit.

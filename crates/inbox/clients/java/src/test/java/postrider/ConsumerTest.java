@@ -2,7 +2,6 @@ package postrider;
 
 import static org.junit.jupiter.api.Assertions.assertEquals;
 import static org.junit.jupiter.api.Assertions.assertThrows;
-import static org.junit.jupiter.api.Assertions.assertTrue;
 
 import java.sql.Connection;
 import java.util.ArrayList;
@@ -55,16 +54,16 @@ class ConsumerTest {
     }
 
     @Test
-    void aProcessorRejectsSuchAMessageOnlyAsPoisonAndKeepsTheInterrupt() {
-        var message = new Message("E-1", new byte[0]);
+    void aProcessorStoresSuchAMessageAndPassesOnTheInterrupt() {
         try (processor) {
-            assertThrows(InterruptedException.class, () -> processor.process(message, ConsumerTest::timeOut));
-            assertThrows(RejectedException.class, () -> processor.process(message, (received, database) -> {
+            assertThrows(InterruptedException.class,
+                    () -> processor.process(Subject.message(), ConsumerTest::timeOut));
+            assertThrows(InterruptedException.class, () -> processor.process(Subject.message(), (message, database) -> {
                 Thread.currentThread().interrupt();
                 throw RejectedException.poison("a bad row");
             }));
-            assertTrue(Thread.interrupted());
         }
+        assertEquals(List.of("retry", "stopped"), outcomes);
     }
 
     @Test
@@ -87,12 +86,12 @@ class ConsumerTest {
         logger.setFilter(line -> !line.getMessage().contains("concurrent()") || warnings.incrementAndGet() < 0);
         try (processor) {
             // The first handler keeps its turn until another thread is waiting.
-            Workers.runBeside(() -> { }, "test", 3, () -> processor.process(
+            Subject.onWorkers(3, () -> processor.process(
                     new Message(UUID.randomUUID().toString(), new byte[0]), (message, database) -> {
                         while (warnings.get() == 0) {
                             Thread.sleep(10);
                         }
-                    }), () -> { });
+                    }));
         } finally {
             logger.setFilter(null);
         }

@@ -1,7 +1,6 @@
 package postrider;
 
 import static org.junit.jupiter.api.Assertions.assertEquals;
-import static org.junit.jupiter.api.Assertions.assertFalse;
 import static org.junit.jupiter.api.Assertions.assertNull;
 import static org.junit.jupiter.api.Assertions.assertTrue;
 
@@ -26,14 +25,10 @@ import org.springframework.jdbc.core.JdbcTemplate;
 import org.springframework.jdbc.datasource.DelegatingDataSource;
 import org.springframework.jdbc.support.JdbcTransactionManager;
 import org.springframework.transaction.support.DefaultTransactionStatus;
-import org.springframework.transaction.support.TransactionSynchronization;
-import org.springframework.transaction.support.TransactionSynchronizationManager;
 
 /** Needs DATABASE_URL: a database with the inbox. The tests mostly wait, so they run side by side. */
 @Timeout(value = 120, threadMode = Timeout.ThreadMode.SEPARATE_THREAD)
 class DeadlinesTest {
-    private static final String LONG_STATEMENT = "set local statement_timeout = 0; select pg_sleep(10)";
-
     private final HikariDataSource pool = new HikariDataSource();
     private final JdbcTemplate jdbc = new JdbcTemplate(pool);
     private final Transactions spring = new SpringTransactions(new JdbcTransactionManager(pool), pool);
@@ -53,9 +48,10 @@ class DeadlinesTest {
         proxy.close();
     }
 
-    /** Its deadline is six seconds, and a single failure rejects a message. */
+    /** Its deadline is six seconds, the server ends a silent session after five, and a failure stores a message. */
     private static Processor processor(Transactions transactions) {
-        return new Processor(new Inbox("deadlines"), transactions).attempts(1).statementTimeout(Duration.ofSeconds(1));
+        return new Processor(new Inbox("deadlines"), transactions).attempts(1).statementTimeout(Duration.ofSeconds(1))
+                .handlerTimeout(Duration.ofSeconds(3));
     }
 
     private void expectCalls(int count, Processor processor, Handler handler) throws InterruptedException {
@@ -69,15 +65,20 @@ class DeadlinesTest {
         assertEquals(count, calls.get());
     }
 
+    private static void expectTimeout(Processor processor, Handler handler) throws InterruptedException {
+        var job = new Job(Subject.message(), null);
+        try (processor) {
+            processor.attempts(2).runner.advance(List.of(job), handler);
+        }
+        assertEquals(Result.Kind.TIMED_OUT, job.result.kind());
+    }
+
     @Test
     @Execution(ExecutionMode.CONCURRENT)
-    void aCutDuringAStatementOfTheOrmCostsNoAttempt() throws Exception {
-        pool.setConnectionInitSql("set role postrider_consumer"); // This hides the state of the pool's sessions.
-        expectCalls(2, processor(spring), (message, database) -> {
+    void theTimeLimitEndsACutDuringAStatementOfTheOrm() throws Exception {
+        expectTimeout(processor(spring), (message, database) -> {
             assertEquals(0, database.getNetworkTimeout());
-            if (calls.get() == 1) {
-                proxy.silence();
-            }
+            proxy.silence();
             jdbc.execute("select 1");
         });
     }
@@ -97,17 +98,15 @@ class DeadlinesTest {
 
     @Test
     @Execution(ExecutionMode.CONCURRENT)
-    void aCutBehindAWrapperThatSerializesItsCallsCostsNoAttempt() throws Exception {
+    void theTimeLimitEndsACutBehindAWrapperThatSerializesItsCalls() throws Exception {
         var source = new DelegatingDataSource(proxy.source) {
             @Override
             public Connection getConnection() throws SQLException {
                 return (Connection) serialized(super.getConnection(), Connection.class, new Object());
             }
         };
-        expectCalls(2, processor(new Pool(source)), (message, database) -> {
-            if (calls.get() == 1) {
-                proxy.silence();
-            }
+        expectTimeout(processor(new Pool(source)), (message, database) -> {
+            proxy.silence();
             Query.execute(database, "select 1");
         });
     }
@@ -163,59 +162,33 @@ class DeadlinesTest {
 
     @Test
     @Execution(ExecutionMode.CONCURRENT)
-    void aHandlerMayOutlastTheDeadline() throws Exception {
-        expectCalls(1, processor(spring), (message, database) -> {
-            Thread.sleep(8000);
-            jdbc.execute(LONG_STATEMENT);
-        });
-    }
-
-    @Test
-    @Execution(ExecutionMode.CONCURRENT)
-    void aPoolWithoutRoomForHeartbeatsDoesNotBreakALongStatement() throws Exception {
+    void aHandlerMayOutlastTheDeadlineWithAPoolOfOne() throws Exception {
         pool.setMaximumPoolSize(1);
-        expectCalls(1, processor(spring), (message, database) -> jdbc.execute(LONG_STATEMENT));
+        expectCalls(1, processor(spring).handlerTimeout(Duration.ofSeconds(60)),
+                (message, database) -> jdbc.execute("set local statement_timeout = 0; select pg_sleep(8)"));
     }
 
     @Test
     @Execution(ExecutionMode.CONCURRENT)
-    void aLongStatementSurvivesHeartbeatsThatCannotSeeIt() throws Exception {
-        var caller = Thread.currentThread();
-        Transactions withoutHeartbeats = work -> {
-            if (Thread.currentThread() != caller) {
-                throw new SQLException("permission denied for view pg_stat_activity", "42501");
-            }
-            spring.run(work);
-        };
-        var processor = processor(withoutHeartbeats);
-        var reported = new CompletableFuture<String>();
-        processor.runner.calls.watchdog.listeners.add(reported::complete);
-        expectCalls(1, processor, (message, database) -> jdbc.execute(LONG_STATEMENT));
-        assertTrue(reported.isDone());
-        assertNull(processor.runner.calls.watchdog.problem());
-    }
-
-    @Test
-    @Execution(ExecutionMode.CONCURRENT)
-    void aCommitHookIsNotJudged() throws Exception {
-        pool.setMaximumPoolSize(1);
+    void aSlowCommitIsReportedAndNotEnded() throws Exception {
         var processor = processor(spring);
         var reported = new CompletableFuture<String>();
-        processor.runner.calls.watchdog.listeners.add(reported::complete);
-        expectCalls(1, processor, (message, database) ->
-                TransactionSynchronizationManager.registerSynchronization(new TransactionSynchronization() {
-                    @Override
-                    public void afterCommit() {
-                        jdbc.execute("select pg_sleep(10)");
-                    }
-                }));
-        assertFalse(reported.isDone());
+        processor.runner.calls.deadlines.listeners.add(reported::complete);
+        expectCalls(1, processor, (message, database) -> jdbc.execute("""
+                create temporary table slow (id integer);
+                create function pg_temp.slow() returns trigger language plpgsql
+                    as 'begin perform pg_sleep(9); return null; end';
+                create constraint trigger slow after insert on slow initially deferred
+                    for each row execute function pg_temp.slow();
+                insert into slow values (1)"""));
+        assertTrue(reported.getNow("").contains("synchronous standby"));
+        assertNull(processor.runner.calls.deadlines.problem());
     }
 
     @Test
     @Execution(ExecutionMode.CONCURRENT)
     void aShutdownEndsAnOverdueCommit() throws Exception {
-        pool.setMaximumPoolSize(1); // No heartbeat can bring evidence.
+        pool.setMaximumPoolSize(1); // The library cannot ask about the commit.
         var consumer = new Consumer(processor(spring), new FakeBroker(), "fake");
         consumer.run((message, database) -> {
             calls.incrementAndGet();
@@ -227,38 +200,13 @@ class DeadlinesTest {
 
     @Test
     @Execution(ExecutionMode.CONCURRENT)
-    void aHeartbeatThatOutlastsItsProcessorClosesItsConnection() throws Exception {
-        var caller = Thread.currentThread();
-        var ofHeartbeat = new CompletableFuture<Connection>();
-        var closed = new CompletableFuture<Void>();
-        var source = new DelegatingDataSource(proxy.source) {
-            @Override
-            public Connection getConnection() throws SQLException {
-                var connection = super.getConnection();
-                if (Thread.currentThread() != caller) {
-                    ofHeartbeat.complete(connection);
-                    closed.join();
-                }
-                return connection;
-            }
-        };
-        expectCalls(1, new Processor(new Inbox("deadlines"), source), (message, database) -> ofHeartbeat.get());
-        closed.complete(null);
-        for (int tries = 0; tries < 600 && !ofHeartbeat.get().isClosed(); tries++) {
-            Thread.sleep(100);
-        }
-        assertTrue(ofHeartbeat.get().isClosed());
-    }
-
-    @Test
-    @Execution(ExecutionMode.CONCURRENT)
     void aWaitThatCannotBeEndedIsReported() throws Exception {
         var reported = new CompletableFuture<String>();
         var processor = processor(work -> {
             reported.join();
             spring.run(work);
         });
-        processor.runner.calls.watchdog.listeners.add(reported::complete);
+        processor.runner.calls.deadlines.listeners.add(reported::complete);
         expectCalls(1, processor, (message, database) -> { });
         assertTrue(reported.get().contains("has not answered for 6 s"));
     }

@@ -11,7 +11,6 @@ import java.util.List;
 import java.util.Map;
 import java.util.TreeMap;
 import java.util.concurrent.CompletableFuture;
-import java.util.concurrent.Semaphore;
 import java.util.concurrent.TimeUnit;
 import java.util.concurrent.locks.LockSupport;
 
@@ -137,12 +136,6 @@ public final class Driver {
 
     /** Configures a loop from the environment, and runs it until SIGTERM. */
     static void run(Processor processor, Handler handler) {
-        var main = Thread.currentThread();
-        var stopped = new Semaphore(0);
-        Runtime.getRuntime().addShutdownHook(new Thread(() -> {
-            main.interrupt();
-            stopped.acquireUninterruptibly();
-        }));
         processor.attempts(3)
                 .onOutcome((message, outcome, duration) -> {
                     if (!message.type().equals("placed")) {
@@ -152,28 +145,35 @@ public final class Driver {
         if (number("RETRY_FOR_MS") > 0) {
             processor.retryFor(Duration.ofMillis(number("RETRY_FOR_MS")));
         }
+        if (number("HANDLER_TIMEOUT_MS") > 0) {
+            processor.handlerTimeout(Duration.ofMillis(number("HANDLER_TIMEOUT_MS")));
+        }
         if (number("STATEMENT_TIMEOUT_MS") > 0) {
             processor.statementTimeout(Duration.ofMillis(number("STATEMENT_TIMEOUT_MS")));
         }
         if (number("METRICS_PORT") > 0) {
             Telemetry.serve(number("METRICS_PORT"));
         }
+        var consumer = new Consumer(processor, System.getenv("AMQP_URL"), System.getenv("QUEUE"))
+                .workers(number("WORKERS"))
+                .batches(number("BATCH_SIZE"), Duration.ofMillis(number("BATCH_WAIT_MS")));
+        if (number("PREFETCH") > 0) {
+            consumer.prefetch(number("PREFETCH"));
+        }
+        if (number("PARTITIONS") > 0) {
+            consumer.partitions(number("PARTITIONS"));
+        }
+        var main = Thread.currentThread();
+        Runtime.getRuntime().addShutdownHook(new Thread(() -> {
+            main.interrupt();
+            consumer.stop();
+            System.out.println("driver stopped");
+        }));
+        printStatusChanges(consumer);
         try {
-            var consumer = new Consumer(processor, System.getenv("AMQP_URL"), System.getenv("QUEUE"))
-                    .workers(number("WORKERS"))
-                    .batches(number("BATCH_SIZE"), Duration.ofMillis(number("BATCH_WAIT_MS")));
-            if (number("PREFETCH") > 0) {
-                consumer.prefetch(number("PREFETCH"));
-            }
-            if (number("PARTITIONS") > 0) {
-                consumer.partitions(number("PARTITIONS"));
-            }
-            printStatusChanges(consumer);
             consumer.run(handler);
         } catch (InterruptedException stop) {
-            System.out.println("driver stopped");
-        } finally {
-            stopped.release();
+            // The shutdown hook ends the process.
         }
     }
 }

@@ -9,17 +9,30 @@ import com.rabbitmq.client.Delivery;
 import com.rabbitmq.client.Envelope;
 import java.lang.reflect.InvocationHandler;
 import java.lang.reflect.Proxy;
+import java.util.List;
+import java.util.Map;
 import java.util.UUID;
 
-/** Delivers one new message to each subscription, and opens no connection. */
+/** Delivers new messages to each subscription, and opens no connection. */
 final class FakeBroker extends ConnectionFactory {
+    private final List<String> aggregates;
+
+    /** Delivers a message for each aggregate, or by default one without an aggregate. */
+    FakeBroker(String... aggregates) {
+        this.aggregates = List.of(aggregates);
+    }
+
     @Override
     public Connection newConnection(String name) {
         var channel = fake(Channel.class, (proxy, method, arguments) -> {
-            if (method.getName().equals("basicConsume")) {
-                var properties = new BasicProperties.Builder().messageId(UUID.randomUUID().toString()).build();
-                var delivery = new Delivery(new Envelope(1, false, "", "fake"), properties, new byte[0]);
-                ((DeliverCallback) arguments[3]).handle("tag", delivery);
+            if (method.getName().equals("basicConsume") && arguments[3] instanceof DeliverCallback callback) {
+                for (int i = 0; i < Math.max(1, aggregates.size()); i++) {
+                    Map<String, Object> headers = aggregates.isEmpty() ? null
+                            : Map.of("aggregate_type", "order", "aggregate_id", aggregates.get(i));
+                    var properties = new BasicProperties.Builder().messageId(UUID.randomUUID().toString())
+                            .headers(headers).build();
+                    callback.handle("tag", new Delivery(new Envelope(i + 1, false, "", "q"), properties, new byte[0]));
+                }
             }
             return switch (method.getName()) {
                 case "isOpen" -> true;

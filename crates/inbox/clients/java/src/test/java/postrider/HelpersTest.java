@@ -166,7 +166,7 @@ class HelpersTest {
     void recordsAndEnumsKeepTheirReleasedMembers() {
         var redelivered = new Message("E-1", "", Map.of("tenant", "acme"), new byte[0]).withRedelivered(true);
         assertEquals(5, Verdict.values().length);
-        assertEquals(4, RejectedException.Reason.values().length);
+        assertEquals(3, RejectedException.Reason.values().length);
         assertEquals(4, Message.class.getRecordComponents().length);
         assertEquals(Map.of("tenant", "acme"), redelivered.headers());
         assertTrue(redelivered.redelivered());
@@ -218,6 +218,12 @@ class HelpersTest {
         assertThrows(IllegalArgumentException.class, () -> DatabaseUrl.dataSource(null));
         var processor = new Processor(new Inbox("c"), "postgres://db/shop");
         assertThrows(IllegalArgumentException.class, () -> processor.retryFor(Duration.ZERO));
+        assertThrows(IllegalArgumentException.class, () -> processor.handlerTimeout(Duration.ZERO));
+        assertThrows(IllegalArgumentException.class, () -> processor.handlerTimeout(Duration.ofDays(25)));
+        assertRefused(IllegalStateException.class, "no handler", () -> processor.process(message));
+        var withHandler = new Processor(new Inbox("c"), Subject.FAIL, "postgres://db/shop");
+        assertRefused(IllegalArgumentException.class, "another handler",
+                () -> new Consumer(withHandler, new FakeBroker(), "orders").run(Subject.SUCCEED));
         assertThrows(IllegalArgumentException.class, () -> AmqpUrl.factories(""));
         assertRefused(IllegalArgumentException.class, "cacertfile", () -> AmqpUrl.factories("amqps://mq?cacertfile=a"));
         var consumer = new Consumer(processor, "amqp://mq", "orders");

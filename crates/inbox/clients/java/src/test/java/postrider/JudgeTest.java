@@ -1,6 +1,5 @@
 package postrider;
 
-import static java.util.stream.Collectors.joining;
 import static org.junit.jupiter.api.Assertions.assertEquals;
 import static org.junit.jupiter.api.DynamicTest.dynamicTest;
 
@@ -11,7 +10,6 @@ import java.time.Duration;
 import java.util.List;
 import java.util.Locale;
 import java.util.Map;
-import java.util.Objects;
 import java.util.stream.Stream;
 import org.junit.jupiter.api.DynamicTest;
 import org.junit.jupiter.api.Test;
@@ -19,10 +17,8 @@ import org.junit.jupiter.api.TestFactory;
 import postrider.Judge.Decision;
 import postrider.Judge.Peers;
 import postrider.Judge.Phase;
-import postrider.Judge.Seen;
-import postrider.Judge.Waiting;
 
-/** Runs the watchdog's table, which all libraries share. It needs no server. */
+/** Runs the table of deadlines, which all libraries share. It needs no server. */
 class JudgeTest {
     @TestFactory
     Stream<DynamicTest> judge() throws IOException {
@@ -36,7 +32,7 @@ class JudgeTest {
     Stream<DynamicTest> mustResign() throws IOException {
         return cases("resign").map(row -> dynamicTest((String) row.get("name"), () -> {
             var peers = new Peers(seconds(row, "joined_ago_s"), seconds(row, "redelivered_ago_s"),
-                    Boolean.TRUE.equals(row.get("partitions")));
+                    isSet(row, "partitions"), isSet(row, "alone"));
             assertEquals(row.get("expect"), Judge.mustResign(seconds(row, "unable_s"), new Options().deadline(),
                     (Boolean) row.get("holds"), peers));
         }));
@@ -50,16 +46,20 @@ class JudgeTest {
 
     @Test
     void theStatementsAreThoseOfTheTable() throws IOException {
-        assertEquals(statement("observe"), SessionQueries.OBSERVE);
-        assertEquals(statement("terminate"), SessionQueries.TERMINATE);
+        var options = new Options();
+        assertEquals("set transaction read write; " + statement("handler_setup") + ";", Setup.forHandler(options));
+        var call = "set transaction isolation level read committed read write; " + statement("call_setup");
+        assertEquals(call + ";", Setup.forCall(options, true));
+        assertEquals(call + statement("call_without_proof") + ";", Setup.forCall(options, false));
     }
 
     private static Decision decide(Map<?, ?> row, Object phase) {
-        var seen = ((List<?>) row.get("seen")).stream().map(state -> parse(Seen.class, state)).toList();
-        var waiting = parse(Waiting.class, Objects.toString(row.get("waiting"), "yes"));
-        return Judge.judge(parse(Phase.class, phase), (Boolean) row.get("late"), seen, waiting,
-                !Boolean.FALSE.equals(row.get("traffic")), Boolean.TRUE.equals(row.get("answered")),
-                Boolean.TRUE.equals(row.get("stopping")));
+        return Judge.judge(parse(Phase.class, phase), isSet(row, "late"), isSet(row, "answered"), isSet(row, "ended"),
+                isSet(row, "stopping"));
+    }
+
+    private static boolean isSet(Map<?, ?> row, String name) {
+        return Boolean.TRUE.equals(row.get(name));
     }
 
     private static Duration seconds(Map<?, ?> row, String name) {
@@ -71,15 +71,14 @@ class JudgeTest {
     }
 
     private static String statement(String name) throws IOException {
-        return section(name).map(Object::toString).collect(joining("\n")).replace("$1", "?");
+        return ((String) table().get(name)).replace("{S}", "30000").replace("{I}", "62000").replace("{LOCK}", "0");
     }
 
     private static Stream<Map<?, ?>> cases(String name) throws IOException {
-        return section(name).map(row -> (Map<?, ?>) row);
+        return ((List<?>) table().get(name)).stream().map(row -> (Map<?, ?>) row);
     }
 
-    private static Stream<?> section(String name) throws IOException {
-        var table = (Map<?, ?>) Json.read(Files.readString(Path.of("../../tests/watchdog.json")));
-        return ((List<?>) table.get(name)).stream();
+    private static Map<?, ?> table() throws IOException {
+        return (Map<?, ?>) Json.read(Files.readString(Path.of("../../tests/deadlines.json")));
     }
 }

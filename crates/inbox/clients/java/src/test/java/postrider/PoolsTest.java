@@ -18,6 +18,7 @@ import java.time.Duration;
 import java.util.ArrayList;
 import java.util.List;
 import java.util.Objects;
+import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.atomic.AtomicInteger;
 import javax.sql.DataSource;
 import org.apache.commons.dbcp2.BasicDataSource;
@@ -87,7 +88,7 @@ class PoolsTest {
         try (var processor = processor(new Pool(open(name, proxy.source)))) {
             assertWholePoolIsAvailable(); // The pool now has idle connections.
             proxy.silence();
-            processor.runner.calls.watchdog.distrustConnections();
+            processor.runner.calls.deadlines.distrustConnections();
             assertEquals(Verdict.PROCESS, processor.process(Subject.message(), Subject.SUCCEED));
             assertWholePoolIsAvailable();
         }
@@ -110,16 +111,36 @@ class PoolsTest {
     @FieldSource("POOLS")
     @Execution(ExecutionMode.CONCURRENT)
     void aConnectionWithAnOpenCopyGoesBack(String name) throws Exception {
-        // The proxy would keep the session, and with it the claim.
-        try (var processor = processor(new Pool(open(name, (PGSimpleDataSource) Subject.PLAIN)))) {
-            assertThrows(RejectedException.class, () -> processor.process(Subject.message(), (message, database) ->
+        try (var processor = processor(new Pool(open(name, proxy.source)))) {
+            assertEquals(Verdict.IN_PROGRESS, processor.process(Subject.message(), (message, database) ->
                     database.unwrap(PGConnection.class).getCopyAPI().copyOut("copy (select 1) to stdout")));
             assertEquals(Verdict.PROCESS, processor.process(Subject.message(), Subject.SUCCEED));
             assertWholePoolIsAvailable();
         }
     }
 
-    /** Each time, the connection of a handler goes silent together with the idle ones. */
+    @ParameterizedTest
+    @FieldSource("POOLS")
+    @Execution(ExecutionMode.CONCURRENT)
+    void theConnectionOfAHungHandlerGoesBackBeforeItReturns(String name) throws Exception {
+        open(name, proxy.source);
+        for (var transactions : List.of(new Pool(pool), Subject.spring(pool))) {
+            try (var processor = processor(transactions).handlerTimeout(Duration.ofMillis(500))) {
+                var isWhole = new CompletableFuture<Void>();
+                assertEquals(Verdict.IN_PROGRESS, processor.process(Subject.message(), (message, database) ->
+                        isWhole.completeAsync(this::assertWholePoolIsAvailableNow, Background.THREADS).join()));
+                isWhole.get();
+                assertWholePoolIsAvailable();
+            }
+        }
+    }
+
+    private Void assertWholePoolIsAvailableNow() {
+        assertDoesNotThrow(this::assertWholePoolIsAvailable);
+        return null;
+    }
+
+    /** Each time, the connection goes silent before the library's last statement, together with the idle ones. */
     private void checkSilences(Transactions transactions) throws Exception {
         try (var processor = processor(transactions)) {
             for (int round = 0; round < SILENCES; round++) {
@@ -128,7 +149,6 @@ class PoolsTest {
                     if (calls.incrementAndGet() == 1) {
                         proxy.silence();
                     }
-                    Query.execute(database, "select 1");
                 }));
                 assertEquals(2, calls.get());
                 assertWholePoolIsAvailable();
@@ -136,9 +156,10 @@ class PoolsTest {
         }
     }
 
-    /** Its deadline is six seconds, and a single failure rejects a message. */
+    /** Its deadline is six seconds, the server ends a silent session after five, and a failure stores a message. */
     private static Processor processor(Transactions transactions) {
-        return new Processor(new Inbox("pools"), transactions).attempts(1).statementTimeout(Duration.ofSeconds(1));
+        return new Processor(new Inbox("pools"), transactions).attempts(1).statementTimeout(Duration.ofSeconds(1))
+                .handlerTimeout(Duration.ofSeconds(3));
     }
 
     /** Holds as many connections at once as the pool may have, and gives them back. */

@@ -2,7 +2,6 @@ package postrider;
 
 import static org.junit.jupiter.api.Assertions.assertEquals;
 import static org.junit.jupiter.api.Assertions.assertFalse;
-import static org.junit.jupiter.api.Assertions.assertNull;
 import static org.junit.jupiter.api.Assertions.assertThrows;
 import static org.junit.jupiter.api.Assertions.assertTrue;
 
@@ -30,7 +29,8 @@ import java.util.UUID;
 import java.util.concurrent.CopyOnWriteArrayList;
 import java.util.concurrent.CyclicBarrier;
 import java.util.concurrent.FutureTask;
-import java.util.concurrent.atomic.AtomicInteger;
+import java.util.concurrent.atomic.AtomicBoolean;
+import java.util.function.Function;
 import java.util.stream.Stream;
 import org.junit.jupiter.api.AfterEach;
 import org.junit.jupiter.api.BeforeEach;
@@ -85,12 +85,12 @@ class ProcessorTest {
     private int runDue(Handler handler) throws Exception {
         new Query("update postrider.inbox_deferred set due_at = now() where consumer = ? and state = 'retrying'", name)
                 .fetch(db);
-        return processor.runDue(handler);
+        return Subject.runDue(processor, handler);
     }
 
     @Test
     void aFailedMessageIsDeferredAndItsAggregateWaits() throws Exception {
-        processor.retryFor(DAY).queue("orders");
+        processor.queue("orders");
         var seen = new ArrayList<String>();
         var redelivered = message("1", 1).withRedelivered(true);
         assertEquals(Verdict.IN_PROGRESS, processor.process(redelivered, (message, database) -> {
@@ -110,35 +110,40 @@ class ProcessorTest {
     }
 
     @Test
-    void nothingIsStoredUntilRunDueHasBeenCalled() throws Exception {
-        processor.attempts(2);
-        var calls = new AtomicInteger();
-        assertEquals(Verdict.PROCESS, processor.process(message("1", 1),
-                (message, database) -> (calls.incrementAndGet() <= 3 ? fail : succeed).handle(message, database)));
-        var plain = new Message("2", new byte[0]);
-        assertEquals(2, assertThrows(RejectedException.class, () -> processor.process(plain, fail)).attempts());
-        assertNull(stored("message_id"));
-
-        assertEquals(0, processor.runDue(succeed));
-        assertEquals(Verdict.IN_PROGRESS, processor.process(message("3", 2), fail));
-        assertEquals("3 retrying", stored("message_id, state"));
+    void aProcessorRetriesWithItsOwnHandlerUntilItIsClosed() throws Exception {
+        var isDown = new AtomicBoolean(true);
+        Function<String, Processor> named = work -> new Processor(new Inbox(name), (message, database) -> {
+            (isDown.get() ? fail : succeed).handle(new Message(work + " " + message.id(), message.body()), database);
+        }, URL).queue(work).attempts(1);
+        try (var charges = named.apply("charge"); var refunds = named.apply("refund")) {
+            assertEquals(Verdict.IN_PROGRESS, refunds.process(new Message("1", new byte[0])));
+            assertEquals(Verdict.IN_PROGRESS, charges.process(new Message("2", new byte[0])));
+            assertThrows(IllegalStateException.class, () -> charges.queue("other"));
+        }
+        isDown.set(false);
+        try (var _ = named.apply("charge").start()) {
+            Subject.await(() -> "1".equals(stored("message_id")));
+        }
+        assertEquals(List.of("charge 2"), handled);
+        try (var _ = named.apply("refund").start()) {
+            Subject.await(() -> stored("message_id") == null);
+        }
+        assertEquals(List.of("charge 2", "refund 1"), handled);
     }
 
     @Test
     void anUnusableNumberOrMalformedPropertiesStopARetry() throws Exception {
-        processor.retryFor(DAY);
         assertEquals(Verdict.IN_PROGRESS, processor.process(message("1", 0), succeed));
         new Query("select postrider.inbox_retry(number) from postrider.inbox_deferred where consumer = ?", name)
                 .fetch(db);
         new Query("select postrider.inbox_defer(?, '2', '', '[', '1 day')", name).fetch(db);
-        assertEquals(2, processor.runDue(succeed));
+        assertEquals(2, Subject.runDue(processor, succeed));
         assertEquals("1 stopped poison, 2 stopped poison", stored("message_id, state, reason"));
         assertEquals(List.of(), handled);
     }
 
     @Test
     void retriesRunWhileProcessWaitsForRoom() throws Exception {
-        processor.retryFor(DAY);
         new Query("insert into postrider.inbox_limit (consumer, messages) values (?, 1)", name).fetch(db);
         processor.process(message("1", 1), fail);
         var waiting = new FutureTask<>(() -> processor.process(message("2", 2), succeed));
@@ -146,7 +151,7 @@ class ProcessorTest {
         while (!"full".equals(processor.runner.reporter.health.status().reason())) {
             Thread.sleep(10);
         }
-        // The waiting call repeats its store, and runDue skips the aggregate while that has locked it.
+        // The waiting call repeats its store, and the retries skip the aggregate while that has locked it.
         while (runDue(succeed) == 0) {
             Thread.sleep(10);
         }
@@ -168,7 +173,6 @@ class ProcessorTest {
 
     @Test
     void aFailureInABatchIsStoredAfterTheEarlierMessages() throws Exception {
-        processor.retryFor(DAY);
         failInABatch(null, null);
         assertEquals(List.of("1 process", "2 retry"), outcomes);
     }
@@ -180,46 +184,31 @@ class ProcessorTest {
     }
 
     @Test
-    void aRejectedFirstNumberStaysTheBaseline() throws Exception {
-        processor.attempts(1);
-        assertThrows(RejectedException.class, () -> processor.process(message("5", 5), (message, database) -> {
+    void aStoppedFirstNumberStaysTheBaseline() throws Exception {
+        processor.process(message("5", 5), (message, database) -> {
             throw RejectedException.poison("a bad row");
-        }));
-        assertThrows(RejectedException.class, () -> processor.process(message("6", 6), succeed));
-        processor.process(message("5", 5), succeed);
-        assertEquals(List.of("5 poison", "6 early", "5 process"), outcomes);
+        });
+        processor.process(message("6", 6), succeed);
+        assertEquals(List.of("5 stopped", "6 deferred"), outcomes);
     }
 
     @Test
-    void anEarlyMessageGivesItsTurnToItsPredecessor() throws Exception {
+    void anEarlyMessageIsStoredUntilItsPredecessorArrives() throws Exception {
         processor.process(message("1", 1), succeed);
-        var early = new FutureTask<>(() -> processor.process(message("3", 3), succeed));
-        var caller = new Thread(early);
-        caller.start();
-        while (caller.getState() != Thread.State.TIMED_WAITING) {
-            Thread.sleep(10);
-        }
+        assertEquals(Verdict.IN_PROGRESS, processor.process(message("3", 3), succeed));
         processor.process(message("2", 2), succeed);
-        assertEquals(Verdict.PROCESS, early.get());
+        runDue(succeed);
         assertEquals(List.of("1", "2", "3"), handled);
     }
 
     @Test
-    void aRejectionFromAHandlersOwnClaimKeepsItsReason() throws Exception {
+    void aMismatchFromAHandlersOwnClaimStopsItsMessage() throws Exception {
         var other = new Inbox(name + "-other", "", true, true);
         processor.attempts(1).process(message("1", null), (message, database) -> other.claim(database, message));
-        Handler mismatch = (message, database) -> other.claim(database, new Message("1", new byte[] {2}));
-        Handler early = (message, database) -> other.claim(database, message("9", 9));
-        assertEquals(RejectedException.Reason.MISMATCH,
-                assertThrows(RejectedException.class, () -> processor.process(message("2", null), mismatch)).reason());
-        var plain = new Message("3", new byte[0]);
-        assertEquals(RejectedException.Reason.EARLY,
-                assertThrows(RejectedException.class, () -> processor.process(plain, early)).reason());
-        assertThrows(RejectedException.class, () -> processor.process(message("4", null), (message, database) -> {
-            database.rollback();
-            mismatch.handle(message, database);
-        }));
-        assertEquals(List.of("1 process", "2 mismatch", "3 early", "4 poison"), outcomes);
+        processor.process(new Message("2", new byte[0]),
+                (message, database) -> other.claim(database, new Message("1", new byte[] {2})));
+        processor.process(new Message("3", new byte[0]), (message, database) -> other.claim(database, message("9", 9)));
+        assertEquals(List.of("1 process", "2 stopped", "3 retry"), outcomes);
     }
 
     @Test
@@ -227,9 +216,9 @@ class ProcessorTest {
         processor.statementTimeout(Duration.ofSeconds(1));
         db.setAutoCommit(false);
         processor.inbox().claim(db, message("1", null));
-        var held = job("1", null);
+        var held = new Job(new Message("1", new byte[0]), null);
         processor.runner.advance(List.of(held), succeed);
-        assertEquals(Result.Kind.CONTENDED, held.step.cause().kind());
+        assertEquals(Result.Kind.CONTENDED, held.result.kind());
         assertFalse(held.mustFinish());
 
         try (var failing = new Processor(processor.inbox(), work -> {
@@ -310,7 +299,7 @@ class ProcessorTest {
         var sdk = Telemetry.serve(port, SimpleSpanProcessor.create(spans));
         String page;
         try (sdk) {
-            processor.retryFor(DAY).queue("orders").process(message("1", 1), fail);
+            processor.queue("orders").process(message("1", 1), fail);
             runDue(succeed);
             try (var body = URI.create("http://127.0.0.1:" + port + "/metrics").toURL().openStream()) {
                 page = new String(body.readAllBytes());

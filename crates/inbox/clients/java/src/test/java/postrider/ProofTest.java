@@ -44,9 +44,10 @@ class ProofTest {
     @Test
     void batches() {
         var errors = Map.of("ordinary", new IllegalStateException(), "poison", RejectedException.poison("no order"),
-                "conflict", new SQLException("deadlock detected", "40P01"));
+                "conflict", new SQLException("deadlock detected", "40P01"),
+                "timeout", new SQLException("terminating connection", "25P03"));
         for (var row : Subject.cases("batches")) {
-            var progress = new Progress();
+            var progress = new Progress(new Options());
             progress.handlers = ((Number) row.get("handlers")).intValue();
             var state = Progress.State.valueOf(row.get("state").toString().toUpperCase(Locale.ROOT));
             progress.fail(new Job(Subject.message(), null), errors.get(row.get("error")), state);

@@ -54,6 +54,9 @@ final class SilentProxy implements AutoCloseable {
             for (int count = 0; count >= 0 && !silent.contains(from); count = from.getInputStream().read(buffer)) {
                 to.getOutputStream().write(buffer, 0, count);
             }
+            if (!silent.contains(from)) {
+                to.close();
+            }
         } catch (IOException closed) {
             // The other end stays open until the test ends.
         }

@@ -24,7 +24,7 @@ public final class SpringDriver {
         pool.addDataSourceProperty("loginTimeout", "10");
         pool.setUsername(login[0]);
         pool.setPassword(login[1]);
-        pool.setMaximumPoolSize(2 * Integer.parseInt(System.getenv("WORKERS")) + 2);
+        pool.setMaximumPoolSize(2 * Integer.parseInt(System.getenv("WORKERS")) + 1); // One is the neighbour's.;
         // tests/clients/conformance/poolers.rs describes this variable.
         var driver = System.getenv("POOLED_DRIVER");
         if (driver != null) {

@@ -14,6 +14,7 @@ import java.util.ArrayList;
 import java.util.List;
 import java.util.Map;
 import java.util.UUID;
+import java.util.concurrent.Callable;
 import java.util.function.Function;
 import javax.sql.DataSource;
 import org.postgresql.PGConnection;
@@ -71,7 +72,7 @@ final class Subject implements AutoCloseable {
     Subject(Kind kind) throws SQLException {
         pool.setDataSource(source);
         pool.setMaximumPoolSize(1);
-        processor = kind.create().apply(this).attempts(1).retryFor(Duration.ofDays(1));
+        processor = kind.create().apply(this).attempts(1);
     }
 
     static Transactions spring(DataSource pool) {
@@ -121,6 +122,25 @@ final class Subject implements AutoCloseable {
         return new Message(UUID.randomUUID().toString(), new byte[0]);
     }
 
+    /** Runs the due retries on this thread, and returns their number. */
+    static int runDue(Processor processor, Handler handler) throws InterruptedException {
+        return new Retries(processor.runner, handler, () -> { }, () -> { }).runDue();
+    }
+
+    /** Runs the work on several threads like those of a loop, and waits for them. */
+    static void onWorkers(int count, Workers.Work work) throws InterruptedException {
+        var crew = new Crew("test", work, () -> { }, () -> false);
+        crew.start(count);
+        crew.join(Duration.ofDays(1));
+        crew.throwFailure();
+    }
+
+    static void await(Callable<Boolean> condition) throws Exception {
+        while (!condition.call()) {
+            Thread.sleep(10);
+        }
+    }
+
     /** Processes a new message. Returns "committed", the error with which it was stored, or "lost". */
     String fateAfter(Handler handler) throws Exception {
         var message = message();
@@ -149,7 +169,7 @@ final class Subject implements AutoCloseable {
     private Connection intercepted(Connection database) {
         var types = new Class<?>[] {Connection.class, PGConnection.class};
         return (Connection) Proxy.newProxyInstance(getClass().getClassLoader(), types, (proxy, method, arguments) -> {
-            if (Thread.currentThread() == test) { // A heartbeat is a transaction too.
+            if (Thread.currentThread() == test) {
                 intercept(database, method.getName(), arguments);
             }
             try {

@@ -2,10 +2,12 @@ package postrider;
 
 import static org.junit.jupiter.api.Assertions.assertEquals;
 import static org.junit.jupiter.api.Assertions.assertFalse;
+import static org.junit.jupiter.api.Assertions.assertTrue;
 
 import java.lang.reflect.Proxy;
 import java.sql.Connection;
 import java.sql.SQLException;
+import java.time.Duration;
 import java.util.List;
 import java.util.Set;
 import java.util.concurrent.ConcurrentHashMap;
@@ -21,11 +23,11 @@ import org.springframework.jdbc.datasource.LazyConnectionDataSourceProxy;
 import org.springframework.jdbc.datasource.TransactionAwareDataSourceProxy;
 import postrider.Subject.Kind;
 
-/** The watchdog borrows nothing through the wrapper of a pool. Needs DATABASE_URL: a database with the inbox. */
+/** Other threads borrow nothing through the wrapper of a pool. Needs DATABASE_URL: a database with the inbox. */
 @Timeout(120)
 class WrappedPoolsTest {
-    /** Long enough for a probe and a heartbeat. */
-    private static final long SLOW_MILLIS = 2000;
+    /** Long enough for several ticks. */
+    private static final long SLOW_MILLIS = 1000;
 
     static final List<Kind> LAZY = List.of(
             Kind.of("Spring", pool -> Subject.spring(lazy(pool))),
@@ -97,7 +99,8 @@ class WrappedPoolsTest {
                     }));
         }));
         try (var subject = new Subject(confined)) {
-            assertEquals("committed", subject.fateAfter((message, database) -> Thread.sleep(SLOW_MILLIS)));
+            subject.processor.handlerTimeout(Duration.ofMillis(200));
+            assertTrue(subject.fateAfter((message, database) -> Thread.sleep(60_000)).contains("handlerTimeout"));
             assertEquals(Set.of(), foreignCalls);
         }
     }

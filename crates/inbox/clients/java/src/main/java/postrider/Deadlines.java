@@ -1,6 +1,9 @@
 package postrider;
 
+import java.lang.System.Logger.Level;
 import java.time.Duration;
+import java.util.Collections;
+import java.util.List;
 import java.util.Set;
 import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.TimeUnit;
@@ -10,26 +13,30 @@ import postrider.Judge.Phase;
 
 /**
  * Asks the {@link Judge} about each open transaction, and carries out its decisions. It changes no setting of a
- * connection, so it works with any pool or ORM. It runs only while there is something to watch, and is thread-safe.
+ * connection, so it works with any pool or ORM. It runs only while a transaction is open, and is thread-safe.
  */
-final class Watchdog {
+final class Deadlines {
     private static final Duration TICK = Duration.ofMillis(250);
     /** For this long after one connection has gone silent, the others are validated before they are used. */
     private static final long DISTRUST = TimeUnit.SECONDS.toNanos(30);
+    private static final long QUESTION_PAUSE_MILLIS = 2000;
 
     /** Hears about the problems that no worker can report, because it is still waiting. */
     interface Listener {
         /** The problem is null when it has ended. */
         void onProblem(String problem);
+
+        /** Reports how many calls of the handler, and how many commit hooks, are still running after the time limit. */
+        default void onStuck(int calls, int hooks) {}
     }
 
     final Set<Listener> listeners = ConcurrentHashMap.newKeySet();
-    final Heartbeats heartbeats;
 
     private final Set<Watch> open = ConcurrentHashMap.newKeySet();
     /** The open transactions that make the loop unready. */
     private final Set<Watch> troubled = ConcurrentHashMap.newKeySet();
     private final AtomicBoolean isTicking = new AtomicBoolean();
+    private final AtomicBoolean isAsking = new AtomicBoolean();
     private final Calls calls;
     private final Options options;
     private volatile long distrustUntil = System.nanoTime();
@@ -38,20 +45,19 @@ final class Watchdog {
     private volatile String problem;
     private long problemSeen;
 
-    Watchdog(Calls calls, Options options) {
+    Deadlines(Calls calls, Options options) {
         this.calls = calls;
         this.options = options;
-        this.heartbeats = new Heartbeats(calls, open);
     }
 
-    Watch begin(boolean isHeartbeat) {
-        var watch = new Watch(isHeartbeat, () -> lastAnswer = System.nanoTime());
+    Watch begin() {
+        var watch = new Watch(options, () -> lastAnswer = System.nanoTime());
         open.add(watch);
         scheduleTick();
         return watch;
     }
 
-    /** After this, the watchdog no longer touches the connection. */
+    /** After this, no other thread begins to close the connection. */
     synchronized void end(Watch watch) {
         open.remove(watch);
         troubled.remove(watch);
@@ -70,7 +76,7 @@ final class Watchdog {
             return false;
         }
         return answer - watch.started > 0
-                || open.stream().anyMatch(it -> it != watch && !it.isHeartbeat && it.phase() != Phase.STARTING);
+                || open.stream().anyMatch(it -> it != watch && it.phase() != Phase.STARTING && !it.isAborted());
     }
 
     /** Whether a connection has recently gone silent. */
@@ -93,44 +99,70 @@ final class Watchdog {
     }
 
     private void tick() {
-        open.forEach(this::judge);
-        clearIfRecovered();
-        boolean isBeating = heartbeats.sendIfDue();
-        isTicking.set(false);
-        if (isBeating || !open.isEmpty()) {
-            scheduleTick();
+        try {
+            var decisions = open.stream().map(this::judge).toList();
+            clearIfRecovered();
+            listeners.forEach(it -> it.onStuck(Collections.frequency(decisions, Decision.TIME_OUT),
+                    Collections.frequency(decisions, Decision.STUCK)));
+            if (decisions.contains(Decision.UNREADY) && !isAsking.getAndSet(true)) {
+                Background.THREADS.execute(this::askAboutLateCommits);
+            }
+        } finally {
+            isTicking.set(false);
+            if (!open.isEmpty()) {
+                scheduleTick();
+            }
         }
     }
 
-    private synchronized void judge(Watch watch) {
+    private synchronized Decision judge(Watch watch) {
         if (!open.contains(watch)) {
-            return;
+            return Decision.WAIT;
         }
-        var decision = watch.tick(TICK, options, isAnswered(watch));
+        var decision = watch.tick(TICK, isAnswered(watch));
         if (decision == Decision.UNREADY || decision == Decision.ABORT) {
             troubled.add(watch);
-            if (problem == null && !watch.awaitsStandby()) {
-                Background.THREADS.execute(calls::discardIdleConnections);
-            }
             problemSeen = System.nanoTime();
-            report(describe(watch));
+            report(describe(watch, decision));
         } else if (watch.phase() != Phase.ABORTED) {
             troubled.remove(watch);
         }
-        boolean mustEnd = decision == Decision.ABORT || decision == Decision.DISCARD;
-        if (mustEnd && watch.abort() && !watch.isHeartbeat) {
-            heartbeats.abandon(watch);
-            if (decision == Decision.ABORT) {
-                distrustConnections();
+        if (decision == Decision.ABORT) {
+            if (!distrustsConnections()) {
+                Background.THREADS.execute(calls::discardIdleConnections);
             }
+            distrustConnections();
         }
+        if (decision == Decision.ABORT || decision == Decision.DISCARD) {
+            watch.abort();
+        }
+        return decision;
     }
 
-    private String describe(Watch watch) {
-        if (watch.awaitsStandby()) {
-            return "a commit is waiting for a synchronous standby";
+    private String describe(Watch watch, Decision decision) {
+        if (decision == Decision.UNREADY) {
+            return "a commit has not been answered in time, and may be waiting for a synchronous standby";
         }
         return watch.connection == null ? silence() + ": if this lasts, set the driver's loginTimeout" : silence();
+    }
+
+    /** Tells a commit that waits for a standby from one whose connection is dead. */
+    private void askAboutLateCommits() {
+        try {
+            for (var watch : List.copyOf(troubled)) {
+                if (watch.phase() == Phase.COMMIT) {
+                    var status = calls.poll(new Query(Proof.QUESTION, watch.proof.ticket()))[0];
+                    watch.hasEnded = !"in progress".equals(status);
+                }
+            }
+        } catch (Exception error) {
+            System.getLogger("postrider").log(Level.DEBUG, "cannot ask about a late commit", error);
+        } finally {
+            if (open.isEmpty()) {
+                calls.close(); // The processor may have been closed meanwhile.
+            }
+            Background.after(QUESTION_PAUSE_MILLIS, () -> isAsking.set(false));
+        }
     }
 
     private synchronized void clearIfRecovered() {
