@@ -16,6 +16,7 @@
 //! - `busy`: waits for the milliseconds in the body, even if the loop is stopped meanwhile.
 //! - `query`: runs each line of the body as a statement, and reads its result.
 //! - `call`: connects to the port of 127.0.0.1 in the body, and waits until the other side closes the connection.
+//!   It ignores a cancellation if the language allows that.
 //! - `late`: fails at once. A thread or task of it calls `handle` 50 ms later, and then prints `late ID`.
 //! - `echo`: prints `seen ID` with everything that the handler can see, and then changes the message if it can.
 //!
@@ -39,6 +40,8 @@ use crate::rust_log;
 pub(crate) const SHORT_TIMEOUT: Duration = Duration::from_secs(3);
 /// The deadline that follows from [`SHORT_TIMEOUT`].
 pub(crate) const DEADLINE: Duration = Duration::from_secs(SHORT_TIMEOUT.as_secs() + 5);
+/// The handler's time limit in the scenarios that exceed it.
+pub(crate) const SHORT_LIMIT: Duration = Duration::from_secs(3);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Loop {
@@ -106,22 +109,21 @@ impl Subject {
         port: u16,
         adjust: impl FnOnce(&mut DriverSettings),
     ) -> Result<Consumer> {
-        let Mode { workers, batch_size, prefetch, variant, .. } = self.mode;
-        // The latest release needs two options to behave as today's loops do.
-        let is_released = matches!(variant, Variant::Released);
+        let Mode { workers, batch_size, prefetch, .. } = self.mode;
         let database = Link::start(port, Protocol::Postgres)?;
         let broker = Link::start(env.scope.addresses().rabbitmq_port, Protocol::Amqp)?;
         let mut settings = DriverSettings {
             queue: env.queue.name().to_owned(),
             database_url: database.through(&env.database_url()),
             amqp_url: broker.through(env.queue.url()),
-            prefetch: if is_released && prefetch == 0 { 64 } else { prefetch },
+            prefetch,
             workers,
             batch_size,
             batch_wait: Duration::from_millis(10),
-            retry_for: is_released.then_some(Duration::from_hours(24)),
+            retry_for: None,
             partitions: 0,
             statement_timeout: None,
+            handler_timeout: None,
             variable: None,
         };
         adjust(&mut settings);
@@ -163,14 +165,13 @@ impl Subject {
             .env("DATABASE_URL", settings.database_url)
             .env("AMQP_URL", settings.amqp_url)
             .env("PREFETCH", settings.prefetch.to_string())
-            // Only the drivers of 0.13.0 read this variable.
-            .env("EARLY_WAIT_MS", "200")
             .env("RETRY_FOR_MS", settings.retry_for.unwrap_or_default().as_millis().to_string())
             .env("PARTITIONS", settings.partitions.to_string())
             .env(
                 "STATEMENT_TIMEOUT_MS",
                 settings.statement_timeout.unwrap_or_default().as_millis().to_string(),
             )
+            .env("HANDLER_TIMEOUT_MS", settings.handler_timeout.unwrap_or_default().as_millis().to_string())
             .env("WORKERS", settings.workers.to_string())
             .env("BATCH_SIZE", settings.batch_size.to_string())
             .env("BATCH_WAIT_MS", settings.batch_wait.as_millis().to_string());

@@ -230,7 +230,7 @@ impl Project {
 
     /// Puts the shared tables of cases where the library's own tests look for them.
     pub(crate) fn with_tables(self) -> Result<Self> {
-        for name in ["cleanup", "commits", "decisions", "routes", "urls", "watchdog"] {
+        for name in ["cleanup", "commits", "deadlines", "decisions", "routes", "urls"] {
             let table = &format!("tests/{name}.json");
             self.write(
                 table,

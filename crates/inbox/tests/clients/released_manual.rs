@@ -22,9 +22,7 @@ macro_rules! repeat {
 
 repeat! {
     python: || check_page(Language::Python),
-    python_celery: frameworks::celery,
     python_django: orms::django,
-    python_faststream: frameworks::faststream,
     python_flask_sqlalchemy: orms::flask_sqlalchemy,
     python_pytest: testing::pytest_example,
     python_sqlalchemy: orms::sqlalchemy,

@@ -39,6 +39,8 @@ pub(crate) struct DriverSettings {
     pub(crate) partitions: u16,
     /// `None` selects the default of the library.
     pub(crate) statement_timeout: Option<Duration>,
+    /// `None` selects the default of the library.
+    pub(crate) handler_timeout: Option<Duration>,
     /// An environment variable. The Rust driver, which is not a process, understands only `METRICS_PORT`.
     pub(crate) variable: Option<(&'static str, String)>,
 }
@@ -80,12 +82,8 @@ impl RustDriver {
             .max_connections(size)
             .connect_lazy(&driver.database_url)
             .expect("the URL is valid");
-        let (broker, timeout) = (driver.amqp_url.clone(), driver.statement_timeout);
-        Self::run(driver, |mut settings, inbox, handler| {
-            // With sqlx, only this limit ends a handler whose connection is silent while its session lives on. As in the
-            // defaults, it is twice the deadline.
-            settings.handle_limit =
-                timeout.map_or(settings.handle_limit, |limit| 2 * (limit + Duration::from_secs(5)));
+        let broker = driver.amqp_url.clone();
+        Self::run(driver, |settings, inbox, handler| {
             Consumer::with_pool(settings, inbox, broker, pool, handler)
         })
     }
@@ -98,7 +96,7 @@ impl RustDriver {
         let settings = Settings {
             prefetch: if driver.prefetch == 0 { defaults.prefetch } else { driver.prefetch },
             workers: driver.workers,
-            handle_limit: Duration::from_secs(600),
+            handle_limit: driver.handler_timeout.unwrap_or(defaults.handle_limit),
             drain_limit: Duration::from_secs(2),
             attempts: 3,
             check_sequence: true,

@@ -5,10 +5,9 @@ subscription has ended, the loop subscribes again only when it can work. An outa
 therefore costs at most one delivery, however long it lasts.
 """
 
-import inspect
 import threading
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import closing, contextmanager
+from collections.abc import Callable, Sequence
+from contextlib import closing
 from datetime import timedelta
 from functools import partial
 
@@ -18,6 +17,7 @@ from ._broker.subscription import Queue
 from ._database.adapters import Database
 from ._handling.backoff import Outage
 from ._handling.job import Job
+from ._handling.relief import Relief
 from ._handling.scheduler import Scheduler
 from ._model import Inbox, Limits, OnOutcome
 from ._processor import Handler, Processor, _complete
@@ -48,19 +48,20 @@ def consume(
     A message that fails is stored in the database and retried for `retry_for`, which defaults to three days.
     Later messages of its aggregate are stored behind it. Up to `batch_size` messages that arrive within
     `batch_wait` seconds share a transaction. `status` shows whether the loop is consuming.
-    The first worker is this thread.
+
+    The first worker is this thread. If its handler exceeds `Limits.handler_timeout`, another thread replaces
+    it, but this function cannot return before that call has.
 
     With `partitions`, the loop subscribes to `<queue>.0` and the following queues, and shares them with its
     replicas.
     """
-    if inspect.iscoroutinefunction(handler):
-        raise TypeError("the handler is asynchronous: use postrider.aio.consume")
     stop = stop or threading.Event()
     new_scheduler = partial(Scheduler, workers, batch_size, batch_wait, prefetch)
     source = Queue(amqp_url, queue, new_scheduler().prefetch, Partitions(queue, partitions))
     outage = Outage(f"cannot consume from {queue}")
     processor = Processor(
         inbox,
+        handler,
         database_url,
         limits,
         stop,
@@ -70,46 +71,17 @@ def consume(
         queue=queue,
     )
     processor._runner.serve_loop(workers)
-    with (
-        processor._runner.reporter.consuming(status),
-        closing(processor),
-        _retry_workers(processor, handler, workers),
-    ):
+    processor._runtime.fatal = fatal = list[BaseException]()
+    with processor._runner.reporter.consuming(status), closing(processor):
+        processor._retries.start(workers)  # They go on whether or not the loop is subscribed.
         while not processor._runtime.is_stopping():
             try:
-                _Workers(processor, handler, source, new_scheduler(), outage).run()
+                _Workers(processor, source, new_scheduler(), outage).run()
             except Warning:
                 raise
             except Exception as error:
                 if not processor._runtime.is_stopping():
                     stop.wait(outage.delay_after(error))
-
-
-@contextmanager
-def _retry_workers(processor: Processor, handler: Handler, count: int) -> Iterator[None]:
-    """Runs retries on threads of their own, whether or not the loop is subscribed."""
-    #: What ended a worker, such as `SystemExit`. It ends the loop too.
-    fatal: list[BaseException] = []
-
-    def work() -> None:
-        try:
-            processor._work_on_retries(handler)
-        except BaseException as error:
-            fatal.append(error)
-            processor._runtime.ended = True
-
-    threads = [
-        threading.Thread(target=work, name=f"postrider-retry-{number}", daemon=True)
-        for number in range(count)
-    ]
-    for thread in threads:
-        thread.start()
-    try:
-        yield
-    finally:
-        processor._runtime.ended = True
-        for thread in threads:
-            thread.join()
     if fatal:
         raise fatal[0]
 
@@ -117,16 +89,8 @@ def _retry_workers(processor: Processor, handler: Handler, count: int) -> Iterat
 class _Workers:
     """The threads that handle deliveries. They outlast a subscription, and so do their calls."""
 
-    def __init__(
-        self,
-        processor: Processor,
-        handler: Handler,
-        queue: Queue,
-        scheduler: Scheduler,
-        outage: Outage,
-    ) -> None:
-        self._processor = processor
-        self._handler = handler
+    def __init__(self, processor: Processor, queue: Queue, scheduler: Scheduler, outage: Outage) -> None:
+        self._runner = processor._runner
         self._scheduler = scheduler
         self._runtime = processor._runtime
         self._changed = threading.Condition()
@@ -134,25 +98,20 @@ class _Workers:
         #: The caller's thread does the chores while it is free, because only it can be interrupted.
         self._caller = threading.current_thread()
         self._caller_is_busy = False
+        #: The workers that have not ended. A replacement takes the place of its predecessor.
+        self._working = scheduler.workers
+        self._finished = threading.Event()
 
     def run(self) -> None:
         """Returns after a stop, or raises what has ended a worker, such as `SystemExit`."""
-        others = [
-            threading.Thread(target=self._work_and_release, name=f"postrider-worker-{number}", daemon=True)
-            for number in range(1, self._scheduler.workers)
-        ]
         try:
-            for thread in others:
-                thread.start()
-            self._work()
-            for thread in others:
-                thread.join()
-            # A handler that exits the process with an error has crashed.
-            if not (isinstance(self._intake.fatal, SystemExit) and self._intake.fatal.code):
-                self._processor._abandon(list(self._scheduler.jobs))
-        finally:
-            if subscription := self._intake.subscription:
-                subscription.close()
+            for _ in range(1, self._scheduler.workers):
+                self._start_worker([])
+            self._work([])
+            self._finished.wait()
+        except BaseException as error:
+            self._intake.fatal = error
+            self._unsubscribe()
         if self._intake.fatal:
             raise self._intake.fatal
 
@@ -161,27 +120,53 @@ class _Workers:
             call()
             self._changed.notify()
 
-    def _work_and_release(self) -> None:
-        self._work()
-        self._runtime.release()
+    def _start_worker(self, unfinished: list[Job]) -> None:
+        def work() -> None:
+            self._work(unfinished)
+            self._runtime.release()
 
-    def _work(self) -> None:
+        threading.Thread(target=work, name="postrider-worker", daemon=True).start()
+
+    def _work(self, unfinished: list[Job]) -> None:
+        relief = Relief(self._start_worker)
         try:
-            while taken := self._take():
+            if unfinished:
+                self._handle(unfinished, relief)
+            while not relief.has_started and (taken := self._take()):
                 if isinstance(taken, list):
-                    self._handle(taken)
+                    self._handle(taken, relief)
                 else:
                     _complete(taken())
         except BaseException as error:
             self._intake.fatal = error
+        with self._changed:
+            self._working -= not relief.has_started
+            is_last = not (relief.has_started or self._working)
+        if is_last:
+            self._finish()
 
-    def _handle(self, jobs: list[Job]) -> None:
+    def _finish(self) -> None:
+        """Runs on the last worker, because the caller's thread may be stuck in a handler."""
         try:
-            self._processor._advance(jobs, self._handler)
+            # A handler that exits the process with an error has crashed.
+            if not (isinstance(self._intake.fatal, SystemExit) and self._intake.fatal.code):
+                _complete(self._runner.abandon(list(self._scheduler.jobs)))
+        finally:
+            self._unsubscribe()
+            self._finished.set()
+
+    def _unsubscribe(self) -> None:
+        if subscription := self._intake.subscription:
+            subscription.close()
+
+    def _handle(self, jobs: list[Job], relief: Relief) -> None:
+        try:
+            _complete(self._runner.advance(jobs, relief))
         except BaseException as error:
             self._intake.fatal = error  # No other worker may take the jobs that are given back.
-        with self._changed:
-            self._intake.give_back(jobs)
+        if not relief.has_started:
+            with self._changed:
+                self._intake.give_back(jobs)
 
     def _take(self) -> list[Job] | Chore | None:
         has_waited, is_caller = False, threading.current_thread() is self._caller

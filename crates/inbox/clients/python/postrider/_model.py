@@ -5,11 +5,13 @@ import re
 from asyncio import CancelledError
 from collections.abc import Callable, Mapping
 from dataclasses import KW_ONLY, dataclass, field
-from datetime import UTC, datetime
 from typing import Any, Literal
 
 Outcome = Literal["process", "duplicate", "stale", "deferred"]
 LeaseVerdict = Literal["process", "duplicate", "in_progress", "reconcile"]
+
+#: The seconds in 24 days. PostgreSQL counts a timeout's milliseconds in 31 bits.
+LONGEST_TIMEOUT = 24 * 24 * 3600
 
 #: The characters that PostgreSQL cannot store in any encoding.
 NOT_TEXT = re.compile("[\0\ud800-\udfff]")
@@ -66,8 +68,8 @@ def is_text(value: object) -> bool:
     return isinstance(value, str) and not NOT_TEXT.search(value)
 
 
-#: Receives the message, the outcome and the seconds of each attempt. The outcome is an `Outcome`, "retry",
-#: "stopped", or the reason of a `RejectedError`.
+#: Receives the message, the outcome and the seconds of each attempt. The outcome is an `Outcome`, "retry"
+#: or "stopped".
 OnOutcome = Callable[[Message, str, float], object]
 
 
@@ -93,6 +95,11 @@ def as_inbox(inbox: Inbox | str) -> Inbox:
     return Inbox(inbox) if isinstance(inbox, str) else inbox
 
 
+def require_handler(handler: object) -> None:
+    if not callable(handler):
+        raise TypeError(f"the second argument must be the handler, got {type(handler).__qualname__}")
+
+
 @dataclass(frozen=True)
 class Limits:
     """The limits of a consumer's attempts. Times are in seconds."""
@@ -100,23 +107,22 @@ class Limits:
     #: How often one worker tries a message that has no aggregate, before later messages may overtake it.
     attempts: int = 8
     _: KW_ONLY
-    #: The time limit of each SQL statement, or 0 for none.
+    #: The time limit of each call of the handler. A call that exceeds it has failed, and cannot commit.
+    handler_timeout: float = 60
+    #: The time limit of each SQL statement. With 0, it is the same as `handler_timeout`.
     statement_timeout: float = 30
 
     def __post_init__(self) -> None:
-        if self.attempts < 1 or not 0 <= self.statement_timeout < 2**31 / 1000:
+        if self.attempts < 1 or not 0 <= self.statement_timeout <= LONGEST_TIMEOUT:
             raise ValueError(f"attempts must be at least 1, and times between 0 and 24 days: {self}")
+        if not 0 < self.handler_timeout <= LONGEST_TIMEOUT:
+            raise ValueError("handler_timeout must be positive, and at most 24 days")
 
 
 class RejectedError(Exception):
-    """The message was not handled. Dead-letter it instead of acknowledging it."""
+    """The message cannot be handled now, so it must not be acknowledged unless it is stored."""
 
-    reason = "exhausted"
-
-    def __init__(self, text: str, attempts: int = 0, first_failed_at: datetime | None = None) -> None:
-        super().__init__(text)
-        self.attempts = attempts
-        self.first_failed_at = first_failed_at or datetime.now(UTC)
+    reason: str
 
 
 class MismatchError(RejectedError):

@@ -8,7 +8,7 @@ import weakref
 from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
 from contextlib import asynccontextmanager
 from datetime import timedelta
-from typing import Any
+from typing import Any, cast
 
 from ._database import drivers
 from ._database.adapters import (
@@ -19,40 +19,34 @@ from ._database.adapters import (
     library_cleanup,
     require_database,
 )
+from ._deadlines.runtime import Runtime, Work
+from ._deadlines.watch import Watch
 from ._forks import PerProcess
 from ._handling.job import Job
 from ._handling.retries import Retries
 from ._handling.runner import Runner
 from ._handling.transaction import AnyHandler
-from ._model import Inbox, Limits, Message, OnOutcome, Outcome, as_inbox
+from ._model import Inbox, Limits, Message, OnOutcome, Outcome, as_inbox, require_handler
 from ._route import with_original_route
-from ._watchdog.runtime import Runtime, Work
-from ._watchdog.watch import Watch
 
 #: Writes through its second argument, which is a psycopg connection unless a `Database` supplies another.
 #: It neither commits nor rolls back.
 Handler = Callable[[Message, Any], object]
 
 
-#: The seconds for which `close` waits for a heartbeat. One that is still connecting cannot be interrupted.
-_HEARTBEAT_WAIT = 1
-
-
 class Processor:
-    """Handles one message at a time, on its own connection or in the transactions of `database`.
+    """Handles one message at a time, on its own connections or in the transactions of `database`.
 
-    A message that fails is stored, and `run_due` retries it for `retry_for`, which defaults to three days.
+    A message that fails is stored, and a thread retries it for `retry_for`, which defaults to three days.
     `queue` says whose retries those are, and defaults to the inbox's source.
 
-    Nothing is stored until `run_due` has been called, unless `retry_for` is given. Until then, `process`
-    retries a failed message itself, and raises `RejectedError` for one that cannot be handled.
-
-    Once `stop` is set, `process` raises `InterruptedError` instead of waiting for a retry.
+    Once `stop` is set or the processor is closed, `process` raises `InterruptedError`.
     """
 
     def __init__(
         self,
         inbox: Inbox | str,
+        handler: Handler,
         database_url: str | None = None,
         limits: Limits | None = None,
         stop: threading.Event | None = None,
@@ -62,49 +56,58 @@ class Processor:
         retry_for: timedelta | None = None,
         queue: str | None = None,
     ) -> None:
+        require_handler(handler)
+        if inspect.iscoroutinefunction(handler):
+            raise TypeError("the handler is asynchronous: use postrider.aio")
         if (database is None) == (database_url is None):
             raise TypeError("pass either database_url or database")
         if database is not None:
             require_database(database, "postrider.django.Database, postrider.sqlalchemy.Database or the like")
         self.inbox = named = as_inbox(inbox)
-        self._stop = stopped = stop or threading.Event()
+        stopped = stop or threading.Event()
 
         def new_state() -> _State:
             chosen = database or Pool(database_url or "")
             runtime = _Threads(chosen, stopped)
             runner = Runner(
-                named, _Awaitable(chosen), limits or Limits(), on_outcome, runtime, retry_for, queue
+                named,
+                _as_async(handler),
+                _Awaitable(chosen),
+                limits or Limits(),
+                on_outcome,
+                runtime,
+                retry_for,
+                queue,
             )
             return _State(chosen, runtime, runner)
 
         self._state = PerProcess(new_state)
 
-    def process(self, message: Message, handler: Handler) -> Outcome:
-        """Returns when the message may be acknowledged, or raises `RejectedError`.
+    def start(self) -> None:
+        """Starts the retries in this process, unless they are running. `process` does so too.
 
-        Waits for as long as the database is unusable, because a requeue would use up a delivery.
+        Call it when the program starts, so that retries do not wait for the first message. If the program
+        forks its workers, call it in each of them.
+        """
+        if not self._runtime.has_ended():
+            self._retries.start()
+
+    def process(self, message: Message) -> Outcome:
+        """Returns when the message has been handled or stored, and may be acknowledged.
+
+        Waits for as long as the database is unusable, because a requeue would use up a delivery. The handler
+        runs on the caller's thread, so one that has exceeded its time limit fails when it returns.
         """
         job = Job(with_original_route(message))
+        self.start()
         with self._state.get().lock:
-            while True:
-                self._advance([job], handler)
+            while not self._runtime.is_stopping():
+                _complete(self._runner.advance([job]))
                 if job.done:
-                    _complete(self._runner.warn_of_stranded())
                     return job.verdict()
-                if self._stop.wait(job.due - time.monotonic()):
-                    self._abandon([job])
-                    raise InterruptedError("the processor was stopped")
-
-    def run_due(self, handler: Handler) -> int:
-        """Runs the retries that are due, one after another, and returns their number.
-
-        Call it about once a second. It can run at the same time as `process`. If the database is unusable,
-        it logs a warning and returns, unless it has begun a retry.
-        """
-        count = _complete(self._retries.run_due(_as_async(handler)))
-        if self._retries.database_works:
-            _complete(self._runner.warn_of_stranded())
-        return count
+                _complete(self._runtime.sleep(job.due - time.monotonic()))
+            _complete(self._runner.abandon([job]))
+            raise InterruptedError("the processor was stopped")
 
     def check(self) -> None:
         """Raises unless the database accepts a claim. The trial claim is rolled back."""
@@ -112,10 +115,11 @@ class Processor:
             _complete(self._runner.check())
 
     def close(self) -> None:
-        """Closes the processor's own connections, which rolls back an open transaction."""
+        """Waits for a running retry, and closes the processor's own connections."""
         state = self._state.get()
-        state.runner.calls.watchdog.close()
-        state.runner.calls.heartbeats.idle.wait(_HEARTBEAT_WAIT)
+        state.runtime.ended.set()
+        while workers := {cast(_Thread, it) for it in state.retries.workers()} - {threading.current_thread()}:
+            workers.pop().join(0.1)  # The worker may be replaced meanwhile.
         if isinstance(state.database, Pool):
             state.database.close()
 
@@ -131,15 +135,6 @@ class Processor:
     def _retries(self) -> Retries:
         return self._state.get().retries
 
-    def _advance(self, jobs: list[Job], handler: Handler) -> None:
-        _complete(self._runner.advance(jobs, _as_async(handler)))
-
-    def _work_on_retries(self, handler: Handler) -> None:
-        _complete(self._retries.work(_as_async(handler)))
-
-    def _abandon(self, jobs: list[Job]) -> None:
-        _complete(self._runner.abandon(jobs))
-
 
 class _State:
     """The parts of a processor that a forked process must not share."""
@@ -150,14 +145,15 @@ class _State:
         self.runner = runner
         self.retries = Retries(runner)
         self.lock = threading.Lock()
-        if isinstance(database, Pool):
-            # The watchdog outlives a processor that is dropped, and would keep its connections open.
-            weakref.finalize(self, _close_in, os.getpid(), database).atexit = False
+        # The threads outlive a processor that is dropped, and would keep its connections open.
+        weakref.finalize(self, _end_in, os.getpid(), runtime, database).atexit = False
 
 
-def _close_in(process: int, pool: Pool) -> None:
+def _end_in(process: int, runtime: _Threads, database: Database) -> None:
     if process == os.getpid():
-        pool.close()
+        runtime.ended.set()
+        if isinstance(database, Pool):
+            database.close()
 
 
 class _Thread(threading.Thread):
@@ -171,14 +167,28 @@ class _Threads(Runtime):
     def __init__(self, database: Database, stop: threading.Event) -> None:
         self._database = database
         self._stop = stop
-        #: Set when a consumer loop ends for another reason than `stop`, which belongs to the caller.
-        self.ended = False
+        #: Set when the processor ends for another reason than `stop`, which belongs to the caller.
+        self.ended = threading.Event()
+        #: In a consumer loop, this collects the errors that have ended a retry worker, such as `SystemExit`.
+        self.fatal: list[BaseException] | None = None
 
     def is_stopping(self) -> bool:
-        return self.ended or self._stop.is_set()
+        return self.ended.is_set() or self._stop.is_set()
+
+    async def supervise(self, work: Work) -> BaseException | None:
+        try:
+            await work()
+        except BaseException as error:
+            if self.fatal is not None:
+                self.fatal.append(error)
+                self.ended.set()
+            return error
+        return None
 
     async def sleep(self, seconds: float) -> None:
-        self._stop.wait(seconds)
+        end = time.monotonic() + seconds
+        while not self.is_stopping() and (left := end - time.monotonic()) > 0:
+            self.ended.wait(min(left, 0.2))
 
     async def pause(self, seconds: float) -> None:
         threading.Event().wait(seconds)

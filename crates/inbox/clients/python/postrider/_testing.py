@@ -11,9 +11,24 @@ from uuid import UUID
 from ._database import errors
 from ._database.routing import on_primary
 from ._handling.job import Job
-from ._model import Message, Outcome
+from ._handling.result import Result
+from ._model import (
+    LONGEST_TIMEOUT,
+    EarlyError,
+    Limits,
+    Message,
+    MismatchError,
+    Outcome,
+    PoisonError,
+    RejectedError,
+)
 from ._outbox import events
 from ._route import with_original_route
+
+#: A debugger may stop the handler, and the server's timeouts last until the test's own transaction ends.
+LIMITS = Limits(handler_timeout=LONGEST_TIMEOUT)
+
+_REJECTIONS = {"early": EarlyError, "mismatch": MismatchError, "invalid": PoisonError, "poison": PoisonError}
 
 RESET = """do $$ begin
     if to_regclass('postrider.outbox') is not null then
@@ -21,7 +36,6 @@ RESET = """do $$ begin
     end if;
     if to_regclass('postrider.inbox') is not null then
         delete from postrider.inbox; delete from postrider.inbox_sequence;
-        delete from postrider.inbox_suspect;
     end if;
     if to_regclass('postrider.inbox_deferred') is not null then
         delete from postrider.inbox_deferred; delete from postrider.inbox_discarded_seq;
@@ -128,13 +142,17 @@ def new_job(event: Event | Message) -> Job:
     return Job(_publishable(event).message if isinstance(event, Event) else with_original_route(event))
 
 
-def outcome(job: Job, raised: list[BaseException]) -> Outcome:
-    """The outcome of the job's only attempt. `raised` has the handler's own error, if there was one."""
-    result = job.result
+def outcome(result: Result, raised: list[BaseException]) -> Outcome:
+    """The outcome of a single attempt. `raised` has the handler's own error, if there was one."""
     if raised:
         raise raised[0]
-    if job.done:
-        return job.verdict()
-    if result.kind == "outage" and errors.sqlstate(result.error) in ("3F000", "42883"):
-        raise RuntimeError("this database has no inbox: call install() first") from result.error
-    raise result.error or job.step.cause.error or job.step.cause.as_rejection()
+    match result.kind:
+        case "process" | "duplicate" | "stale" as handled:
+            return handled
+        case "outage" if errors.sqlstate(result.error) in ("3F000", "42883"):
+            raise RuntimeError("this database has no inbox: call install() first") from result.error
+        case "behind":
+            raise RejectedError("a deferred message is in its way, see `postrider inbox list`")
+    if rejection := _REJECTIONS.get(result.kind):
+        raise rejection(result.text) from result.error
+    raise result.error or RejectedError(result.text)

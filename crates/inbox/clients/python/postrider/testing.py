@@ -14,11 +14,11 @@ import psycopg
 from . import _testing
 from ._database import url as urls
 from ._database.adapters import Transaction, _Borrowed, as_psycopg, as_transaction, fetch_at_once, packages_of
+from ._deadlines.runtime import Runtime
 from ._handling.runner import Runner
-from ._model import Inbox, Limits, Message, Outcome, as_inbox
+from ._model import Inbox, Message, Outcome, as_inbox
 from ._processor import Handler, _as_async, _Awaitable, _complete
 from ._testing import Event
-from ._watchdog.runtime import Runtime
 
 __all__ = ["Event", "deliver", "emitted", "install", "reset"]
 
@@ -53,9 +53,9 @@ def deliver(database: Any, inbox: Inbox | str, event: Event | Message, handler: 
             raised.append(error)
             raise
 
-    runner = Runner(as_inbox(inbox), _Awaitable(_Database(database)), Limits(), None, Runtime())
-    _complete(runner.advance([job], _as_async(observed)))
-    return _testing.outcome(job, raised)
+    adapted = _Awaitable(_Database(database))
+    runner = Runner(as_inbox(inbox), _as_async(observed), adapted, _testing.LIMITS, None, Runtime())
+    return _testing.outcome(_complete(runner.try_once(job)), raised)
 
 
 def _fetch(database: Any, query: str) -> Any:

@@ -28,6 +28,7 @@ OPTIONS: dict[str, Any] = {
     "batch_wait": int(environ["BATCH_WAIT_MS"]) / 1000,
     "limits": postrider.Limits(
         attempts=3,
+        handler_timeout=int(environ.get("HANDLER_TIMEOUT_MS", 0)) / 1000 or 60,
         statement_timeout=int(environ.get("STATEMENT_TIMEOUT_MS", 0)) / 1000 or 30,
     ),
     "retry_for": timedelta(milliseconds=RETRY_FOR_MS) if RETRY_FOR_MS else None,

@@ -40,6 +40,7 @@ OPTIONS: dict[str, Any] = {
     "batch_wait": int(environ["BATCH_WAIT_MS"]) / 1000,
     "limits": postrider.Limits(
         attempts=3,
+        handler_timeout=int(environ.get("HANDLER_TIMEOUT_MS", 0)) / 1000 or 60,
         statement_timeout=int(environ.get("STATEMENT_TIMEOUT_MS", 0)) / 1000 or 30,
     ),
     "partitions": int(environ.get("PARTITIONS", 0)) or None,
@@ -149,7 +150,9 @@ async def handle_async(message: Message, database: psycopg.AsyncConnection[Any])
     if message.type == "call":
         reader, writer = await asyncio.open_connection("127.0.0.1", int(message.body))
         with closing(writer):
-            await reader.read()
+            while not reader.at_eof():
+                with suppress(asyncio.CancelledError):
+                    await reader.read()
     if message.type in ("sleep", "busy"):
         await asyncio.sleep(int(message.body) / 1000)
     fail(message)

@@ -6,11 +6,11 @@ import unittest
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
-from datetime import timedelta
 from typing import Any
 from uuid import uuid4
 
 from django.db import connections
+from manual import Manual
 from sqlalchemy import create_engine, make_url, text
 from sqlalchemy.ext.asyncio import create_async_engine
 from test_adapters import URL
@@ -29,7 +29,9 @@ _ADDING_ALIAS = threading.Lock()
 class Subject(ExitStack):
     """`pool` has options for SQLAlchemy's engine."""
 
-    def __init__(self, kind: str, url: str = URL, timeout: float = 30, **pool: Any) -> None:
+    def __init__(
+        self, kind: str, url: str = URL, timeout: float = 30, handler_timeout: float = 60, **pool: Any
+    ) -> None:
         super().__init__()
         self.kind, self.consumer = kind, str(uuid4())
         self.api: Any = aio if "async" in kind else postrider
@@ -37,13 +39,13 @@ class Subject(ExitStack):
         self.callback(self.loop.close)
         self.on_outcome: Callable[[], object] = lambda: None
         database = self._open(url, pool)
-        self.processor = self.api.Processor(
+        self.processor = Manual(
             self.consumer,
             None if database else url,
-            Limits(attempts=1, statement_timeout=timeout),
+            Limits(attempts=1, statement_timeout=timeout, handler_timeout=handler_timeout),
             database=database,
             on_outcome=lambda *_: self.on_outcome(),
-            retry_for=timedelta(days=1),
+            api=self.api,
         )
         self.callback(lambda: self.finish(self.processor.close()))
 

@@ -18,6 +18,7 @@ import django
 import psycopg
 from django.conf import settings
 from django.db import connections, transaction
+from manual import Manual, failure_of
 from psycopg.conninfo import conninfo_to_dict
 from sqlalchemy import create_engine, event, make_url, text
 from sqlalchemy.exc import InvalidRequestError
@@ -28,7 +29,7 @@ import postrider
 import postrider.aio.sqlalchemy
 import postrider.django
 import postrider.sqlalchemy
-from postrider import Limits, Message, Processor, aio
+from postrider import Limits, Message, aio
 from postrider._handling.job import Job
 
 URL = os.environ["DATABASE_URL"]
@@ -58,6 +59,12 @@ django.setup()
 
 def message() -> Message:
     return Message(str(uuid4()), b"")
+
+
+def fail(processor: Manual, handler: postrider.Handler) -> str:
+    """Processes a message whose handler fails, and returns the stored reason and error."""
+    processor.process(sent := message(), handler)
+    return failure_of(sent)
 
 
 def sql(query: str, *parameters: object) -> Any:
@@ -105,7 +112,7 @@ class Hooks(unittest.TestCase):
 
             with self.assertLogs("postrider", "ERROR") as logs:
                 for start in range(0, 4, size):
-                    Processor("c", database=database)._advance(jobs[start : start + size], handler)
+                    Manual("c", database=database).advance(jobs[start : start + size], handler)
             self.assertEqual((seen, [job.step.outcome for job in jobs]), ([True] * 4, ["process"] * 4))
             self.assertIn("the hook failed", logs.output[0])
 
@@ -115,8 +122,7 @@ class Hooks(unittest.TestCase):
                 argument.commit()  # An SQLAlchemy session commits only its savepoint.
             raise RuntimeError("the handler failed")
 
-        with self.assertRaisesRegex(postrider.RejectedError, "the handler failed"):
-            Processor("c", limits=ONCE, database=database).process(message(), failing)
+        self.assertIn("the handler failed", fail(Manual("c", limits=ONCE, database=database), failing))
         self.assertEqual(len(seen), 4)
 
     def test_django(self) -> None:
@@ -136,7 +142,7 @@ class Django(unittest.TestCase):
 
     def test_the_isolation_level_is_kept(self) -> None:
         levels = []
-        processor = Processor("c", database=postrider.django.Database("serializable"))
+        processor = Manual("c", database=postrider.django.Database("serializable"))
         processor.process(
             message(), lambda *_: levels.append(django_sql("serializable", "show transaction_isolation"))
         )
@@ -144,7 +150,7 @@ class Django(unittest.TestCase):
 
     def test_a_lost_connection_of_another_alias_is_replaced(self) -> None:
         sql("select pg_terminate_backend(%s, 60000)", django_sql("second", "select pg_backend_pid()"))
-        processor = Processor("c", limits=Limits(attempts=2), database=postrider.django.Database())
+        processor = Manual("c", limits=Limits(attempts=2), database=postrider.django.Database())
         with self.assertLogs("postrider"):
             self.assertEqual(
                 processor.process(message(), lambda *_: django_sql("second", "select 1")), "process"
@@ -152,7 +158,7 @@ class Django(unittest.TestCase):
 
     def test_threads_queue_for_a_small_pool(self) -> None:
         def work(_: int) -> object:
-            processor = Processor("c", database=postrider.django.Database("pooled"))
+            processor = Manual("c", database=postrider.django.Database("pooled"))
             return processor.process(message(), lambda *_: None), connections["pooled"].connection
 
         self.addCleanup(connections["pooled"].close_pool)
@@ -174,12 +180,12 @@ class Django(unittest.TestCase):
 
 
 class SqlAlchemy(unittest.TestCase):
-    def processor(self, level: str) -> tuple[Processor, scoped_session[Any]]:
+    def processor(self, level: str) -> tuple[Manual, scoped_session[Any]]:
         engine = create_engine(ENGINE_URL, isolation_level=level)
         sessions = scoped_session(sessionmaker(engine))
         self.addCleanup(engine.dispose)
         self.addCleanup(sessions.remove)
-        return Processor("c", limits=ONCE, database=postrider.sqlalchemy.Database(sessions)), sessions
+        return Manual("c", limits=ONCE, database=postrider.sqlalchemy.Database(sessions)), sessions
 
     def test_a_scoped_session_joins_the_transaction_at_the_level_of_its_engine(self) -> None:
         for level, expected in (("SERIALIZABLE", "serializable"), ("AUTOCOMMIT", "read committed")):
@@ -190,8 +196,7 @@ class SqlAlchemy(unittest.TestCase):
                 seen.append(postrider.emit(sessions, "order", 1, "placed", {}))
                 raise RuntimeError(sessions.scalar(text("show transaction_isolation")))
 
-            with self.assertRaisesRegex(postrider.RejectedError, expected):
-                processor.process(message(), handler)
+            self.assertIn(expected, fail(processor, handler))
             self.assertEqual(sql("select count(*) from postrider.outbox where id = %s", *seen), 0)
 
     def test_a_scoped_session_stays_in_the_transaction_after_remove(self) -> None:
@@ -204,8 +209,7 @@ class SqlAlchemy(unittest.TestCase):
             sessions.commit()
             raise RuntimeError("the handler failed")
 
-        with self.assertRaisesRegex(postrider.RejectedError, "the handler failed"):
-            processor.process(message(), handler)
+        self.assertIn("the handler failed", fail(processor, handler))
         self.assertEqual(sql("select count(*) from postrider.outbox where id = %s", *seen), 0)
         self.assertEqual(sessions.scalar(text("select 1")), 1)
 
@@ -234,14 +238,16 @@ class SqlAlchemy(unittest.TestCase):
             connection = session.connection(execution_options=options)
             seen.append("schema_translate_map" in connection.get_execution_options())
 
-        processor._advance(jobs, handler)
+        processor.advance(jobs, handler)
         self.assertEqual(seen, [True, False])
 
-    def test_a_handler_that_ends_the_transaction_is_rejected(self) -> None:
+    def test_a_handler_that_ends_the_transaction_is_stopped(self) -> None:
         processor, _ = self.processor("READ COMMITTED")
         for statement in ("commit", "rollback"):
-            with self.assertRaisesRegex(postrider.PoisonError, "committed or rolled back"):
-                processor.process(Message(statement, b""), lambda it, session: session.execute(text(it.id)))
+            processor.process(
+                sent := Message(statement, b""), lambda it, session: session.execute(text(it.id))
+            )
+            self.assertRegex(failure_of(sent), "^poison: .*committed or rolled back")
 
     def test_a_session_that_chooses_its_engine_joins_the_transaction(self) -> None:
         engine = create_engine(ENGINE_URL)
@@ -258,8 +264,7 @@ class SqlAlchemy(unittest.TestCase):
             raise RuntimeError("the handler failed")
 
         database = postrider.sqlalchemy.Database(sessionmaker(engine, class_=Routing))
-        with self.assertRaisesRegex(postrider.RejectedError, "the handler failed"):
-            Processor("c", limits=ONCE, database=database).process(message(), handler)
+        self.assertIn("the handler failed", fail(Manual("c", limits=ONCE, database=database), handler))
         self.assertEqual(sql("select count(*) from postrider.outbox where id = %s", *seen), 0)
 
     def test_a_wrong_argument_is_named(self) -> None:
@@ -270,24 +275,25 @@ class SqlAlchemy(unittest.TestCase):
         with self.assertRaisesRegex(TypeError, "bound to one"):
             postrider.sqlalchemy.Database(sessionmaker())
         with self.assertRaisesRegex(TypeError, "expected postrider.django.Database"):
-            Processor("c", database=engine)
+            Manual("c", database=engine)
 
 
 class Asyncio(unittest.IsolatedAsyncioTestCase):
     async def test_a_failure_in_a_task_group_is_an_ordinary_failure(self) -> None:
-        async def fail() -> None:
+        async def step() -> None:
             await asyncio.sleep(0)
             raise RuntimeError("one step failed")
 
         async def handler(*_: object) -> None:
             async with asyncio.TaskGroup() as group:
-                group.create_task(fail())
+                group.create_task(step())
 
-        processor = aio.Processor("c", URL, Limits(attempts=2))
+        processor = Manual("c", URL, Limits(attempts=2), api=aio)
         self.addAsyncCleanup(processor.close)
-        with self.assertLogs("postrider"), self.assertRaises(postrider.RejectedError) as raised:
-            await asyncio.wait_for(processor.process(message(), handler), 60)
-        self.assertEqual(raised.exception.attempts, 2)
+        with self.assertLogs("postrider") as logs:
+            await asyncio.wait_for(processor.process(sent := message(), handler), 60)
+        self.assertRegex(failure_of(sent), "^failed: ExceptionGroup")
+        self.assertEqual(len(logs.output), 2)
 
     async def test_an_error_that_cannot_be_printed_is_an_ordinary_failure(self) -> None:
         class ApiError(Exception):
@@ -297,10 +303,10 @@ class Asyncio(unittest.IsolatedAsyncioTestCase):
         async def handler(*_: object) -> None:
             raise ApiError
 
-        processor = aio.Processor("c", URL, ONCE)
+        processor = Manual("c", URL, ONCE, api=aio)
         self.addAsyncCleanup(processor.close)
-        with self.assertRaisesRegex(postrider.RejectedError, "ApiError"):
-            await asyncio.wait_for(processor.process(message(), handler), 20)
+        await asyncio.wait_for(processor.process(sent := message(), handler), 20)
+        self.assertIn("ApiError", failure_of(sent))
 
     async def test_a_transaction_that_has_ended_is_refused(self) -> None:
         engine = create_async_engine(ENGINE_URL)
@@ -323,7 +329,7 @@ class Asyncio(unittest.IsolatedAsyncioTestCase):
             started.set()
             await asyncio.sleep(600)
 
-        processor = aio.Processor("c", URL, ONCE)
+        processor = Manual("c", URL, ONCE, api=aio)
         self.addAsyncCleanup(processor.close)
         task = asyncio.create_task(processor.process(handled, handler))
         await started.wait()
@@ -346,7 +352,7 @@ class Asyncio(unittest.IsolatedAsyncioTestCase):
             event.listen(session.sync_session, "after_commit", lambda _: seen.append(is_committed(handled)))
             await session.commit()
 
-        processor = aio.Processor("c", limits=ONCE, database=postrider.aio.sqlalchemy.Database(sessions))
+        processor = Manual("c", limits=ONCE, database=postrider.aio.sqlalchemy.Database(sessions), api=aio)
         self.addAsyncCleanup(processor.close)
         await processor.process(handled, handler)
         self.assertEqual(seen[1:], ["repeatable read", True])

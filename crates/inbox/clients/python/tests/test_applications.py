@@ -11,6 +11,7 @@ from typing import Any, NoReturn
 from uuid import uuid4
 
 import psycopg
+from manual import Manual
 from opentelemetry.sdk.trace import TracerProvider
 from sqlalchemy import event, make_url
 from subjects import KINDS, Subject, for_each
@@ -88,8 +89,6 @@ class Applications(unittest.TestCase):
             with database.transaction():
                 postrider.emit(database, "a", 1, "b", "secret")
             postrider.begin(database, "c", message()).fail(database, RuntimeError("secret"))
-            with closing(postrider.Processor("c", url, postrider.Limits(attempts=1))) as processor:
-                self.assertRaises(postrider.RejectedError, processor.process, message(), fail)
             seen = str(database.execute("select distinct query from seen").fetchall())
         for function in ("emit", "inbox_defer", "inbox_settle", "inbox_fail"):
             self.assertIn(f"postrider.{function}(", seen)
@@ -134,18 +133,6 @@ class Applications(unittest.TestCase):
                 query = "select attempts, last_error from postrider.inbox_deferred where consumer = %s"
                 self.assertEqual(database.execute(query, [subject.consumer]).fetchall(), attempts)
 
-    def test_a_message_that_keeps_ending_the_program_is_rejected(self) -> None:
-        class Shutdown(BaseException):
-            pass
-
-        handler = partial(throw, Shutdown())
-        with closing(postrider.Processor(str(uuid4()), URL)) as processor:
-            self.assertRaises(Shutdown, processor.process, postrider.Message("E-1", b""), handler)
-            again = postrider.Message("E-1", b"", redelivered=True)
-            for _ in range(2):
-                self.assertRaises(Shutdown, processor.process, again, handler)
-            self.assertRaises(postrider.RejectedError, processor.process, again, handler)
-
     def test_looking_for_retries_makes_no_spans(self) -> None:
         def check(kind: str) -> None:
             tracer = TracerProvider().get_tracer("instrumentation")
@@ -165,12 +152,12 @@ class Applications(unittest.TestCase):
         for_each(self, check, ("sqlalchemy", "asyncpg"))
 
     def test_stranded_messages_are_reported_once(self) -> None:
-        with Subject("psycopg") as subject, closing(postrider.Processor(subject.consumer, URL)) as plain:
+        with Subject("psycopg") as subject, closing(Manual(subject.consumer, URL, queue="new")) as renamed:
             self.assertEqual(subject.process("select 1 / 0"), "deferred")
             with self.assertLogs("postrider", "WARNING") as logs:
-                plain.process(message(), lambda *_: None)
-                plain.check()
-        expected = sql("select postrider.inbox_stranded(%s, null)", subject.consumer)
+                renamed.run_due(print)
+                renamed.check()
+        expected = sql("select postrider.inbox_stranded(%s, 'new')", subject.consumer)
         self.assertEqual([record.getMessage() for record in logs.records], [expected])
 
     def test_a_read_only_default_is_not_taken_for_a_standby(self) -> None:

@@ -23,13 +23,6 @@ def refuse() -> NoReturn:
     raise LookupError("no such product")
 
 
-def validate() -> None:
-    """Fails as a serializer of Django REST framework does, in a loop over a generator of its own."""
-    fields = (name for name in ("product", "quantity"))
-    for _ in fields:
-        refuse()
-
-
 class Bystanders(Quiet):
     def databases(self) -> list[object]:
         engine = create_engine(ENGINE_URL)
@@ -104,15 +97,6 @@ class Bystanders(Quiet):
 
         self.check_survival(serve(delegates=False).__next__)
         self.check_survival(serve(delegates=True).__next__)
-
-    def test_the_generator_of_another_package_costs_the_handler_no_variables(self) -> None:
-        def fail(*_: object) -> None:
-            order = {"product": 7}
-            validate()
-            self.fail(order)
-
-        for database in self.databases():
-            self.assertIn("order", variables_after(database, fail))
 
     def test_an_error_in_eval_with_another_mapping_is_reported_as_it_is(self) -> None:
         class Names:

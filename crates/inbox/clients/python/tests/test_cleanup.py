@@ -1,7 +1,6 @@
 """A fault of the library's cleanup never replaces the handler's error. Needs DATABASE_URL."""
 
 import asyncio
-import gc
 import json
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager
@@ -16,20 +15,21 @@ from uuid import uuid4
 import asyncpg.transaction
 import psycopg
 import test_failed_handlers
+from manual import Manual, failure_of
 from opentelemetry.sdk.trace import SpanProcessor, TracerProvider
 from sqlalchemy import text
 from sqlalchemy.orm import Session
 from subjects import KINDS, Subject
 from test_adapters import ONCE, URL, message, sql
 from test_commits import Handwritten, Quiet
-from test_failed_handlers import count_lines, fail_holding, insert_line, without_cursor
+from test_failed_handlers import count_lines, insert_line
 
 import postrider.django
-from postrider import PoisonError, Processor, RejectedError
+from postrider import PoisonError
 from postrider._database import drivers, generators
+from postrider._deadlines.watch import Watch
 from postrider._handling.job import Job
 from postrider._telemetry.metrics import Metrics
-from postrider._watchdog.watch import Watch
 
 CASES = json.loads((Path(__file__).resolve().parents[3] / "tests/cleanup.json").read_text())["cases"]
 
@@ -45,7 +45,6 @@ STEPS: dict[str, list[tuple[object, str]]] = {
     ],
     "open results": [(drivers, "close_if_left_busy")],
     "frames": [(generators, "release_generators")],
-    "search": [(generators, "_holds_generator")],
     "session": [(Session, "close")],
 }
 
@@ -163,15 +162,14 @@ class Cleanup(Quiet):
                 except PoisonError:
                     raise ValueError("translated") from None
 
-        for error, reason in [(KeyError("a bad row"), "poison"), (PoisonError("a bad row"), "exhausted")]:
+        for error, reason in [(KeyError("a bad row"), "poison"), (PoisonError("a bad row"), "failed")]:
             with (
                 self.subTest(reason),
                 psycopg.connect(URL, autocommit=True) as connection,
-                closing(Processor(str(uuid4()), limits=ONCE, database=Translating(connection))) as processor,
-                self.assertRaisesRegex(RejectedError, "translated") as raised,
+                closing(Manual(str(uuid4()), limits=ONCE, database=Translating(connection))) as processor,
             ):
-                processor.process(message(), Mock(side_effect=error))
-            self.assertEqual(raised.exception.reason, reason)
+                processor.process(sent := message(), Mock(side_effect=error))
+                self.assertRegex(failure_of(sent), f"^{reason}: .*translated")
 
     def test_a_patch_of_the_librarys_adapter_may_translate_the_error(self) -> None:
         original = postrider.django.Transaction.for_handler
@@ -194,7 +192,7 @@ class Cleanup(Quiet):
         proxy = type("Proxy", (Handwritten,), {"__module__": property(lambda _: "proxy")})
         with (
             psycopg.connect(URL, autocommit=True) as connection,
-            closing(Processor(str(uuid4()), limits=ONCE, database=proxy(connection))) as processor,
+            closing(Manual(str(uuid4()), limits=ONCE, database=proxy(connection))) as processor,
         ):
             self.assertEqual(processor.process(message(), Mock(return_value=None)), "process")
 
@@ -212,9 +210,9 @@ class Cleanup(Quiet):
         jobs, handler = [Job(message()) for _ in range(3)], Mock(side_effect=[KeyError(), None, None])
         with (
             psycopg.connect(URL, autocommit=True) as connection,
-            closing(Processor(str(uuid4()), limits=ONCE, database=Ignoring(connection))) as processor,
+            closing(Manual(str(uuid4()), limits=ONCE, database=Ignoring(connection))) as processor,
         ):
-            processor._advance(jobs, handler)
+            processor.advance(jobs, handler)
         self.assertEqual(([job.verdict() for job in jobs], len(ignored)), (["process"] * 3, 1))
 
     def test_an_error_whose_attributes_cannot_be_set(self) -> None:
@@ -229,21 +227,6 @@ class Cleanup(Quiet):
             with self.subTest(kind), Subject(kind) as subject:
                 subject.process(then=fail)
                 self.assertEqual(take_stored(subject), "failed: FrozenError: 7")
-
-    def test_generators_end_although_the_search_for_them_fails(self) -> None:
-        fault, owner = Fault("search"), str(uuid4())
-
-        def fail(database: Any) -> None:
-            fault.handlers += 1
-            fail_holding(without_cursor(database, insert_line(owner)))
-
-        gc.disable()
-        self.addCleanup(gc.enable)
-        with Subject("django") as subject, fault.installed():
-            subject.process(then=fail)
-            self.assertEqual(take_stored(subject), "failed: RuntimeError: a bad row")
-            self.assertEqual(subject.process(then=lambda _: gc.collect()), "process")
-        self.assertEqual((fault.raised, count_lines(owner)), (1, 0))
 
     def test_a_failed_cleanup_still_shows_that_the_handler_has_rolled_back(self) -> None:
         def fail(session: Any) -> None:

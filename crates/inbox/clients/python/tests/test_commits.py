@@ -14,12 +14,12 @@ from uuid import uuid4
 import psycopg
 from django.db import connections
 from django.test import TestCase as DjangoTestCase
+from manual import Manual
 from sqlalchemy import event
 from subjects import KINDS, Subject, for_each
 from test_adapters import ONCE, URL, is_committed, message, sql
 
 import postrider.django
-from postrider import Processor
 
 TABLE = json.loads((Path(__file__).resolve().parents[3] / "tests/commits.json").read_text())
 ADAPTERS = [kind for kind in KINDS if kind not in ("psycopg", "asyncio")]
@@ -89,10 +89,6 @@ class Quiet(unittest.TestCase):
     def setUp(self) -> None:
         logging.getLogger("postrider").addHandler(silent := logging.NullHandler())
         self.addCleanup(logging.getLogger("postrider").removeHandler, silent)
-        # A heartbeat is a transaction too, and would take the place of the one that a test spoils.
-        no_heartbeats = patch("postrider._watchdog.patrol._SLOW", 600)
-        no_heartbeats.start()
-        self.addCleanup(no_heartbeats.stop)
 
 
 class OurAdapters(Quiet):
@@ -131,10 +127,10 @@ class OurAdapters(Quiet):
 class InDjangoTest(Quiet, DjangoTestCase):  # type: ignore[misc]
     def test_a_processor_works_in_the_transaction_of_the_test(self) -> None:
         self.addClassCleanup(connections.close_all)
-        with closing(Processor("c", limits=ONCE, database=postrider.django.Database())) as processor:
+        with closing(Manual("c", limits=ONCE, database=postrider.django.Database())) as processor:
             with self.captureOnCommitCallbacks() as hooks:
                 self.assertEqual(processor.process(handled := message(), lambda *_: None), "process")
-            self.assertRaises(postrider.RejectedError, processor.process, message(), lambda *_: 1 / 0)
+            self.assertEqual(processor.process(message(), lambda *_: 1 / 0), "deferred")
             self.assertEqual(processor.process(handled, lambda *_: None), "duplicate")
         self.assertEqual((hooks, is_committed(handled)), ([], False))
 
@@ -145,9 +141,7 @@ class OtherAdapters(Quiet):
         self.adapter = Handwritten(psycopg.connect(URL, autocommit=True))
         self.addCleanup(self.adapter.connection.close)
         self.consumer = str(uuid4())
-        self.processor = Processor(
-            self.consumer, None, ONCE, database=self.adapter, retry_for=timedelta(days=1)
-        )
+        self.processor = Manual(self.consumer, None, ONCE, database=self.adapter, retry_for=timedelta(days=1))
         self.addCleanup(self.processor.close)
 
     def test_a_commit_that_was_a_rollback_is_a_failure(self) -> None:

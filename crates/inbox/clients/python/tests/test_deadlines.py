@@ -12,11 +12,12 @@ from typing import Any
 from unittest.mock import patch
 
 import psycopg
+from manual import Manual
 from proxy import Proxy
 from subjects import KINDS, Subject, for_each
 from test_adapters import URL, message, sql
 
-from postrider import Limits, Message, Processor, Transaction
+from postrider import Limits, Message, Transaction
 from postrider._database.adapters import Pool
 
 SQLALCHEMY = ("sqlalchemy", "asyncpg", "sqlalchemy asyncio")
@@ -30,16 +31,11 @@ def impatient(kind: str, url: str = URL, **options: Any) -> Iterator[Subject]:
     """
     with Subject(kind, url, **options) as subject:
         assert subject.process() == "process"
-        watchdog = subject.processor._runner.calls.watchdog
-        # If that message was slow, its last heartbeat must not meet the fault that the test prepares.
-        while watchdog._beating and not watchdog._beating.done():
-            subject.loop.run_until_complete(asyncio.sleep(0.05))
-        watchdog.deadline = 1.5
+        subject.processor.runner.calls.patrol.deadline = 1.5
         yield subject
 
 
-@patch.multiple("postrider._watchdog.patrol", TICK=0.1, GRACE=1, _SLOW=0.2)
-@patch("postrider._watchdog.heartbeats.INTERVAL", 0.2)
+@patch.multiple("postrider._deadlines.patrol", TICK=0.1, GRACE=1, _ASK_EVERY=0.2)
 @patch.dict(os.environ, PGSSLMODE="disable")
 class Deadlines(unittest.TestCase):
     def setUp(self) -> None:
@@ -52,14 +48,14 @@ class Deadlines(unittest.TestCase):
                 if kind in SQLALCHEMY:
                     for idle in [it.finish(it.engine.connect()) for _ in range(4)]:
                         it.finish(idle.close())
-                status = it.processor._runner.reporter.status
+                status = it.processor.runner.reporter.status
                 proxy.cut_at, proxy.lingers = at, lingers
                 with patch.object(status, "_set", wraps=status._set) as reported:
                     # A failed attempt would have deferred the message.
                     self.assertEqual(it.process("select 'in the handler'"), "process")
                 self.assertEqual(proxy.cuts, 1)
                 self.assertEqual({call.args[1] for call in reported.call_args_list}, {"database"})
-                self.assertLessEqual(proxy.used_while_silent, 2, "only the attempt and a heartbeat may wait")
+                self.assertLessEqual(proxy.used_while_silent, 2, "only the attempt and a question may wait")
 
         for_each(self, check, kinds)
 
@@ -69,97 +65,46 @@ class Deadlines(unittest.TestCase):
     def test_silence_during_the_check_of_a_pool(self) -> None:
         self.expect_recovery(b"\0", SQLALCHEMY, pool_pre_ping=True)
 
-    def test_silence_in_a_handler_whose_session_lingers(self) -> None:
-        self.expect_recovery(b"in the handler")
+    def test_silence_at_the_commit(self) -> None:
+        # asyncpg has prepared this statement, and sends only its name.
+        self.expect_recovery(b"close postrider_guard", [it for it in KINDS if it != "asyncpg"], lingers=False)
 
-    def test_silence_in_a_handler_with_an_assumed_role(self) -> None:
-        options = {"options": "-c role=postrider_consumer"}
-        self.expect_recovery(b"in the handler", ["sqlalchemy"], connect_args=options)
+    def test_silence_in_a_handler_ends_at_its_time_limit(self) -> None:
+        def check(kind: str) -> None:
+            with closing(Proxy(URL)) as proxy, impatient(kind, proxy.url, handler_timeout=2) as subject:
+                proxy.cut_at, proxy.lingers = b"in the handler", False
+                # If another silent connection is met first, the outage explains the timeout.
+                self.assertIn(subject.process("select 'in the handler'"), ("deferred", "process"))
+                self.assertEqual((proxy.cuts, subject.process()), (1, "process"))
 
-    def test_silence_in_a_handler_whose_session_is_gone(self) -> None:
-        self.expect_recovery(b"in the handler", lingers=False)
+        for_each(self, check)
 
-    def test_silence_during_a_copy(self) -> None:
-        def load(database: Any) -> None:
-            with database.cursor().copy("copy lines from stdin") as copy:
-                copy.write_row(["in the copy"])
-
-        with closing(Proxy(URL)) as proxy, impatient("psycopg", proxy.url) as subject:
-            proxy.cut_at = b"in the copy"
-            setup = "set local statement_timeout = 0", "create temporary table lines (line text)"
-            self.assertEqual(subject.process(*setup, then=load), "process")
-            self.assertEqual(proxy.cuts, 1)
-
-    def test_silence_at_the_commit_without_a_statement_timeout(self) -> None:
+    def test_the_deadline_without_a_statement_timeout(self) -> None:
         with Subject("psycopg", timeout=0) as subject:
-            self.assertEqual(subject.processor._runner.calls.watchdog.deadline, 35)
-        self.expect_recovery(b"close postrider_guard", ("psycopg", "asyncio"), lingers=False, timeout=0)
+            self.assertEqual(subject.processor.runner.calls.patrol.deadline, 61)
 
     def test_a_handler_may_take_longer_than_the_deadline(self) -> None:
         def check(kind: str) -> None:
-            # This pool has no connection for heartbeats.
-            pool = {"pool_size": 1, "max_overflow": 0, "pool_timeout": 0.1} if kind == "sqlalchemy" else {}
-            with impatient(kind, URL, **pool) as subject:
+            with impatient(kind) as subject:
                 outcome = subject.process("set local statement_timeout = 0", "select pg_sleep(2.5)")
                 self.assertEqual(outcome, "process")
 
         for_each(self, check)
-
-    def test_a_handler_may_read_a_stream_slowly(self) -> None:
-        def read(database: Any) -> None:
-            for _ in database.cursor().stream("select generate_series(1, 5)"):
-                time.sleep(0.5)
-
-        with impatient("psycopg") as subject:
-            self.assertEqual(subject.process(then=read), "process")
-
-    def test_a_result_may_flow_slowly(self) -> None:
-        def check(kind: str) -> None:
-            with closing(Proxy(URL)) as proxy, impatient(kind, proxy.url) as subject:
-                # At this rate, the result takes more than four seconds, which exceeds the deadline.
-                proxy.bytes_per_second = 650_000
-                started = time.monotonic()
-                query = "select repeat('x', 65536) from generate_series(1, 40)"
-                self.assertEqual(subject.process("set local statement_timeout = 0", query), "process")
-                self.assertGreater(time.monotonic() - started, 4)
-
-        with patch("postrider._watchdog.patrol.Watchdog._abort") as abort:
-            for_each(self, check)
-        self.assertEqual([call for call in abort.call_args_list if not call.args[0].is_heartbeat], [])
-
-    def test_a_loop_whose_handler_is_answered_stays_ready_without_heartbeats(self) -> None:
-        with impatient("sqlalchemy", pool_size=1, max_overflow=0, pool_timeout=0.1) as subject:
-            status = subject.processor._runner.reporter.status
-
-            def poll(_: object) -> None:
-                self.assertEqual(subject.processor.run_due(lambda *_: None), 0)
-
-            with patch.object(status, "_set", wraps=status._set) as reported:
-                self.assertEqual(subject.process(*["select pg_sleep(0.2)"] * 15, then=poll), "process")
-            self.assertEqual(reported.call_args_list, [])
 
     def test_a_message_that_a_hung_handler_holds_is_stored(self) -> None:
         with Subject("psycopg", timeout=0.5) as subject, psycopg.connect(URL) as hung:
             held = Message("E-1", b"", redelivered=True)
             hung.execute("select postrider.inbox_claim(%s, 'E-1')", [subject.consumer])
             self.assertEqual(subject.processor.process(held, lambda *_: None), "deferred")
-            self.assertNotEqual(subject.processor._runner.reporter.status.reason, "database")
-
-    def test_a_lock_of_its_own_dead_connection_costs_no_attempt(self) -> None:
-        with Subject("psycopg", timeout=0.5) as subject, psycopg.connect(URL) as dead:
-            dead.execute("select pg_advisory_xact_lock_shared(1886352244, 7)")
-            dead.execute("select postrider.inbox_claim(%s, 'E-1')", [subject.consumer])
-            subject.processor._runner.calls.watchdog.abandoned.append(7)
-            # The first heartbeat, which terminates that session, comes after the claim has timed out.
-            with patch("postrider._watchdog.patrol.TICK", 1):
-                self.assertEqual(subject.processor.process(Message("E-1", b""), lambda *_: None), "process")
-            dead.close()
+            self.assertNotEqual(subject.processor.runner.reporter.status.reason, "database")
 
     def test_a_shutdown_ends_a_wait_about_which_there_is_no_evidence(self) -> None:
         pool = {"pool_size": 1, "max_overflow": 0, "pool_timeout": 0.1}
         with closing(Proxy(URL)) as proxy, impatient("sqlalchemy", proxy.url, **pool) as subject:
             proxy.cut_at = b"close postrider_guard"
-            self.assertRaises(InterruptedError, subject.process, then=lambda _: subject.processor._stop.set())
+            self.assertRaises(
+                InterruptedError, subject.process, then=lambda _: subject.processor.real._runtime.ended.set()
+            )
 
     def test_a_cancellation_is_not_passed_on_to_a_commit(self) -> None:
         slow_commit = """
@@ -176,8 +121,7 @@ class Deadlines(unittest.TestCase):
             while not (task.done() or sql(waiting, blocker.info.backend_pid)):
                 it.finish(asyncio.sleep(0.05))
             task.cancel()
-            with patch("postrider._watchdog.heartbeats.TERMINATE", "select '0', %s::text"):
-                self.assertRaises(asyncio.CancelledError, it.finish, task)
+            self.assertRaises(asyncio.CancelledError, it.finish, task)
             self.assertEqual(sql(waiting, blocker.info.backend_pid), 1)
 
     def test_a_wait_that_cannot_be_ended_gives_up_the_subscription_until_it_ends(self) -> None:
@@ -190,15 +134,13 @@ class Deadlines(unittest.TestCase):
                 with super().transaction() as transaction:
                     yield transaction
 
-        with closing(
-            Processor("c", limits=Limits(statement_timeout=0.5), database=Hanging(URL))
-        ) as processor:
-            runner = processor._runner
+        with closing(Manual("c", limits=Limits(statement_timeout=0.5), database=Hanging(URL))) as processor:
+            runner = processor.runner
             thread = threading.Thread(target=processor.process, args=(message(), lambda *_: None))
             thread.start()
             with self.assertRaisesRegex(TimeoutError, "left to other consumers"):
                 while thread.is_alive():
-                    runner.calls.watchdog.raise_if_unable()
+                    runner.calls.patrol.raise_if_unable()
                     time.sleep(0.05)
             self.assertEqual(runner.reporter.status.reason, "database")
             connected.set()

@@ -8,8 +8,9 @@ from typing import Any
 from uuid import uuid4
 
 import psycopg
+from manual import Manual
 
-from postrider import Limits, Message, Processor
+from postrider import Limits, Message
 from postrider._handling.job import Job, Taken
 from postrider._handling.result import Kind, Result
 from postrider._telemetry.metrics import _COUNTERS, metrics_of
@@ -38,8 +39,8 @@ class Decisions(unittest.TestCase):
             raise RuntimeError("an error of the callback must change nothing")
 
         consumer = str(uuid4())
-        processor = Processor(consumer, "", Limits(attempts=12), on_outcome=on_outcome)
-        runner, metrics = processor._runner, metrics_of(consumer, "")
+        processor = Manual(consumer, "", Limits(attempts=12), on_outcome=on_outcome)
+        runner, metrics = processor.runner, metrics_of(consumer, "")
         assert metrics, "the test needs OpenTelemetry"
         status = runner.reporter.status
         taken = Taken(1, case.get("retry", 1), "", None, None) if mode == "retry" else None

@@ -10,6 +10,7 @@ from decimal import Decimal
 from uuid import uuid4
 
 import psycopg
+from manual import Manual
 from pika.data import decode_table, encode_table
 
 import postrider
@@ -46,12 +47,13 @@ class Blocking(unittest.IsolatedAsyncioTestCase):
         self.handled, self.outcomes, self.errors = [], [], {}
 
     def processor(self, url=URL, retry_for=DAY, **options):
-        processor = self.api.Processor(
+        processor = Manual(
             Inbox(self.consumer, check_sequence=True),
             url,
             postrider.Limits(attempts=1),
             on_outcome=lambda it, outcome, _: self.outcomes.append(f"{it.id} {outcome}"),
             retry_for=retry_for,
+            api=self.api,
             **options,
         )
         self.addAsyncCleanup(self.call, processor.close)
@@ -169,30 +171,15 @@ class Blocking(unittest.IsolatedAsyncioTestCase):
             self.assertEqual(rows.fetchone(), ("a", "failed", r"RuntimeError: 5 \u20ac"))
             self.assertEqual(rows.fetchone()[:2], (None, "invalid"))
 
-    async def test_a_rejected_first_number_stays_the_baseline(self):
-        processor = self.processor(retry_for=None)
+    async def test_a_stopped_first_number_stays_the_baseline(self):
+        processor = self.processor()
         self.errors["a"] = postrider.PoisonError("unknown product")
         with self.assertLogs("postrider") as logs:
-            for it in (message("a", 5), message("", 7, "43")):
-                with self.assertRaises(postrider.RejectedError):
-                    await self.process(processor, it)
+            self.assertEqual(await self.process(processor, message("a", 5)), "deferred")
             self.assertEqual(await self.process(processor, message("old", 4)), "stale")
         self.assertRegex(logs.output[-1], "WARNING.*old: stale.*not handled.*4.*order/42")
         query = "select last_seq from postrider.inbox_sequence where consumer = %s order by aggregate"
-        self.assertEqual(self.sql(query), [(4,), (6,)])
-
-    async def test_nothing_is_deferred_until_something_runs_the_retries(self):
-        processor = self.processor(retry_for=None)
-        self.errors["a"] = RuntimeError()
-        with self.assertLogs("postrider") as logs:
-            processing = asyncio.ensure_future(self.process(processor, message("a")))
-            await until(lambda: self.outcomes.count("a retry") >= 3)
-            self.assertEqual((processing.done(), self.stored("state")), (False, []))
-            await self.run_due(processor)
-            self.assertEqual(await processing, "deferred")
-        self.assertIn("run_due has not been called", logs.output[0])
-        self.assertEqual(await self.process(processor, message("b")), "deferred")
-        self.assertEqual(self.stored("state"), [("retrying",), ("blocked",)])
+        self.assertEqual(self.sql(query), [(4,)])
 
     async def test_a_resent_message_has_its_original_route(self):
         headers = {"postrider_exchange": "shop", "postrider_routing_key": "order.placed"}
@@ -219,16 +206,17 @@ class Asyncio(Blocking):
 
     async def test_a_shutdown_during_a_retry_costs_no_attempt(self):
         async def hang(*_):
-            task.cancel()
+            started.set()
             await asyncio.sleep(600)
 
         processor = self.processor()
         self.errors["a"] = RuntimeError()
         with self.assertLogs("postrider"):
             await self.process(processor, message("a"))
-        task = asyncio.create_task(self.run_due(processor, hang))
-        with self.assertRaises(asyncio.CancelledError):
-            await task
+        started, processor._handler = asyncio.Event(), hang
+        processor.real._retries.start()
+        await started.wait()
+        await processor.close()
         self.assertEqual(self.stored("attempts, running"), [(1, None)])
 
     async def test_the_suspect_of_a_crash_runs_alone(self):
@@ -245,10 +233,10 @@ class Asyncio(Blocking):
         self.sql(
             "update postrider.inbox_deferred set running = 'beside others', priority = 0 where consumer = %s"
         )
-        tasks = [asyncio.create_task(processor._runner.advance([Job(message("b", None, "43"))], handler))]
+        tasks = [asyncio.create_task(processor.advance([Job(message("b", None, "43"))], handler))]
         await until(lambda: events)
-        tasks.append(asyncio.create_task(self.run_due(processor, handler)))
-        await until(lambda: processor._runner.gate._alone)
+        processor.real._retries.start()
+        await until(lambda: processor.runner.gate._alone)
         tasks.append(asyncio.create_task(self.process(processor, message("c", None, "44"), handler)))
         finish.set()
         await asyncio.gather(*tasks)

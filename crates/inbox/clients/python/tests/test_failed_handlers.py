@@ -12,6 +12,7 @@ from typing import Any
 from uuid import uuid4
 
 from django.db import transaction
+from manual import Manual
 from sqlalchemy import StaticPool, create_engine, event, func, text
 from sqlalchemy.exc import InvalidRequestError
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column, scoped_session, sessionmaker
@@ -22,7 +23,7 @@ from test_commits import Quiet, stored_errors
 import postrider.aio.sqlalchemy
 import postrider.django
 import postrider.sqlalchemy
-from postrider import Processor, testing
+from postrider import testing
 
 DJANGO = ("django", "django pool")
 ASYNC = ("asyncpg", "sqlalchemy asyncio")
@@ -214,7 +215,7 @@ class Generators(Quiet):
                 session.execute(text(insert_line(owner)))
 
         database = postrider.sqlalchemy.Database(session)
-        with closing(Processor(owner, None, ONCE, database=database, retry_for=timedelta(days=1))) as it:
+        with closing(Manual(owner, None, ONCE, database=database, retry_for=timedelta(days=1))) as it:
             self.assertEqual(it.process(message(), lambda *_: fail_holding(rows())), "deferred")
             self.assertEqual(it.process(message(), lambda *_: gc.collect()), "process")
         self.assertEqual(count_lines(owner), 0)

@@ -9,6 +9,7 @@ from decimal import Decimal
 from uuid import uuid4
 
 import psycopg
+from manual import Manual, failure_of
 from opentelemetry import trace
 from psycopg.rows import dict_row
 
@@ -151,7 +152,7 @@ class Blocking(unittest.IsolatedAsyncioTestCase):
             seen.append(trace.get_current_span().get_span_context().trace_id)
             return asyncio.sleep(0) if self.api is aio else None
 
-        processor = self.api.Processor("c", URL)
+        processor = Manual("c", URL, api=self.api)
         await result(processor.process(Message(str(event), b"", headers=headers), handler))
         await result(processor.close())
         self.assertEqual(seen, [7])
@@ -198,9 +199,8 @@ class Blocking(unittest.IsolatedAsyncioTestCase):
 
     async def test_a_handler_of_the_other_api_is_not_taken_for_a_success(self):
         handler = (lambda *_: None) if self.api is aio else (lambda *_: asyncio.Future())
-        processor = self.api.Processor("c", URL, postrider.Limits(attempts=1))
-        with self.assertRaises(postrider.RejectedError):
-            await result(processor.process(self.message, handler))
+        processor = Manual("c", URL, postrider.Limits(attempts=1), api=self.api)
+        self.assertEqual(await result(processor.process(self.message, handler)), "deferred")
         await result(processor.close())
 
     async def test_a_generator_is_not_taken_for_a_success(self):
@@ -210,10 +210,10 @@ class Blocking(unittest.IsolatedAsyncioTestCase):
         async def async_generator(*_):
             yield
 
-        processor = self.api.Processor("c", URL, postrider.Limits(attempts=1))
+        processor = Manual("c", URL, postrider.Limits(attempts=1), api=self.api)
         for handler in (generator, async_generator):
-            with self.assertRaisesRegex(postrider.RejectedError, "generator"):
-                await result(processor.process(self.message, handler))
+            await result(processor.process(sent := Message(str(uuid4()), b""), handler))
+            self.assertIn("generator", failure_of(sent))
         await result(processor.close())
 
 

@@ -5,7 +5,6 @@ import logging
 import tracemalloc
 import unittest
 from typing import Any
-from unittest.mock import patch
 
 from subjects import KINDS, Subject
 
@@ -23,9 +22,6 @@ class Memory(unittest.TestCase):
         self.addCleanup(logging.disable, logging.NOTSET)
         self.addCleanup(gc.set_threshold, *gc.get_threshold())
         gc.set_threshold(0)  # The collector does not run by itself.
-        limit = patch("postrider._handling.garbage._BYTES_MAX", 3 * SIZE)
-        limit.start()
-        self.addCleanup(limit.stop)
         tracemalloc.start()
         self.addCleanup(tracemalloc.stop)
 

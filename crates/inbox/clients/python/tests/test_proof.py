@@ -54,6 +54,7 @@ class Table(unittest.TestCase):
         errors = {
             "ordinary": RuntimeError(),
             "poison": PoisonError("no such order"),
+            "timeout": psycopg.errors.IdleInTransactionSessionTimeout(),
             "conflict": psycopg.errors.DeadlockDetected(),
         }
         for case in TABLE["batches"]:

@@ -15,16 +15,6 @@ def receive(headers: dict[str, Any], exchange: str, key: str) -> Message:
     return with_original_route(Message("E-1", b"", headers=headers, exchange=exchange, routing_key=key))
 
 
-def parked_headers(message: Message) -> dict[str, str]:
-    """The headers with which the releases before 0.14 parked a message."""
-    return {
-        "inbox_parked_queue": "reports",
-        "inbox_parked_message_id": message.id,
-        "inbox_parked_exchange": message.exchange,
-        "inbox_parked_routing_key": message.routing_key,
-    }
-
-
 class Routes(unittest.TestCase):
     def test_a_message_keeps_its_route(self) -> None:
         for case in CASES:
@@ -32,8 +22,4 @@ class Routes(unittest.TestCase):
                 headers = case["headers"]
                 message = receive(headers, *case["delivered"])
                 seen = [message, receive(headers, message.exchange, message.routing_key)]
-                for queue in ("reports", "elsewhere"):
-                    headers = headers | parked_headers(message)
-                    message = receive(headers, "", queue)
-                    seen.append(message)
-                self.assertEqual([[it.exchange, it.routing_key] for it in seen], [case["expect"]] * 4)
+                self.assertEqual([[it.exchange, it.routing_key] for it in seen], [case["expect"]] * 2)

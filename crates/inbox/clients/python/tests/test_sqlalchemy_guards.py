@@ -8,17 +8,17 @@ from contextlib import suppress
 from typing import Any
 from uuid import uuid4
 
-from sqlalchemy import Column, Text, create_engine, insert, select
+from manual import Manual, failure_of
+from sqlalchemy import Column, Text, create_engine, func, insert, select, text
 from sqlalchemy.exc import DBAPIError, InvalidRequestError
 from sqlalchemy.ext.asyncio import async_scoped_session, async_sessionmaker, create_async_engine
 from sqlalchemy.orm import DeclarativeBase, Session, scoped_session, sessionmaker
-from test_adapters import ENGINE_URL, ONCE, message, sql
+from test_adapters import ENGINE_URL, ONCE, fail, message, sql
 
 import postrider.aio.sqlalchemy
 import postrider.sqlalchemy
-from postrider import PoisonError, Processor, RejectedError, aio
+from postrider import PoisonError, aio
 
-CLOSED = "closed with uncommitted work"
 SECOND = "another session or connection"
 
 
@@ -34,6 +34,9 @@ class Booking(Base):
 def setUpModule() -> None:
     engine = create_engine(ENGINE_URL)
     Base.metadata.create_all(engine)
+    with engine.begin() as connection:
+        body = "insert into bookings values (gen_random_uuid()) returning 1"
+        connection.exec_driver_sql(f"create or replace function book() returns int language sql as '{body}'")
     engine.dispose()
 
 
@@ -46,10 +49,11 @@ class Blocking(unittest.TestCase):
         self.engine = create_engine(ENGINE_URL)
         self.addCleanup(self.engine.dispose)
         self.sessions = scoped_session(sessionmaker(self.engine))
-        self.processor = Processor("c", limits=ONCE, database=postrider.sqlalchemy.Database(self.sessions))
+        self.processor = Manual("c", limits=ONCE, database=postrider.sqlalchemy.Database(self.sessions))
 
-    def process(self, *steps: Callable[[Any], object]) -> None:
-        self.processor.process(message(), lambda _, session: [step(session) for step in steps])
+    def process(self, *steps: Callable[[Any], object]) -> str:
+        """Returns the stored failure, or "None"."""
+        return fail(self.processor, lambda _, session: [step(session) for step in steps])
 
     def read(self, _: object) -> None:
         with self.sessions() as session:
@@ -60,15 +64,21 @@ class Blocking(unittest.TestCase):
             session.add(Booking())
             session.commit()
 
-    def test_closing_over_uncommitted_work_fails_the_attempt(self) -> None:
+    def test_closing_keeps_the_work_of_the_handler(self) -> None:
+        def copy(session: Any) -> None:
+            with session.connection().connection.cursor().copy("copy bookings from stdin") as rows:
+                rows.write_row([str(uuid4())])
+
         writes: list[Callable[[Any], object]] = [
             lambda session: session.add(Booking()),
             lambda session: session.execute(insert(Booking)),
-            lambda session: postrider.emit(session, "order", 1, "placed", {}),
+            lambda session: session.execute(select(func.book())),
+            lambda session: session.execute(text("select book()")),
+            copy,
         ]
         for write in writes:
-            for close in (self.read, lambda _: self.sessions.remove()):
-                self.assertRaisesRegex(RejectedError, CLOSED, self.process, write, close)
+            for close in (self.read, lambda _: self.sessions.remove(), lambda session: session.reset()):
+                self.assertEqual((self.process(write, close), take_bookings()), ("None", 1))
 
     def test_closing_after_a_read_a_commit_or_a_rollback_is_allowed(self) -> None:
         def book(session: Any) -> None:
@@ -78,12 +88,12 @@ class Blocking(unittest.TestCase):
         self.assertEqual(take_bookings(), 2)
 
     def test_closing_does_not_hide_the_error_of_the_handler(self) -> None:
-        def fail(_: object) -> None:
+        def give_up(_: object) -> None:
             with self.sessions() as session:
                 session.add(Booking())
                 raise PoisonError("unknown product")
 
-        self.assertRaisesRegex(PoisonError, "unknown product", self.process, fail)
+        self.assertEqual(self.process(give_up), "poison: unknown product")
 
     def test_a_second_session_cannot_commit_a_write(self) -> None:
         def ignoring(_: object) -> None:
@@ -91,7 +101,7 @@ class Blocking(unittest.TestCase):
                 connection.execute(insert(Booking))
 
         for step in (self.book_apart, ignoring):
-            self.assertRaisesRegex(RejectedError, SECOND, self.process, step)
+            self.assertIn(SECOND, self.process(step))
         # The next users of the pool's connections must not commit what was refused.
         with self.engine.begin() as first, self.engine.begin() as second:
             first.execute(select(1))
@@ -103,7 +113,7 @@ class Blocking(unittest.TestCase):
             with self.engine.begin() as connection, suppress(DBAPIError):
                 connection.exec_driver_sql("select 1 / 0")
 
-        self.process(ignore_a_failure)
+        self.assertEqual(self.process(ignore_a_failure), "None")
         with self.engine.begin() as first, self.engine.begin() as second:
             self.assertEqual((first.scalar(select(1)), second.scalar(select(1))), (1, 1))
 
@@ -126,14 +136,14 @@ class Blocking(unittest.TestCase):
 
 
 class Asyncio(unittest.IsolatedAsyncioTestCase):
-    async def test_both_are_refused_with_each_driver(self) -> None:
+    async def test_both_guards_work_with_each_driver(self) -> None:
         for driver in ("psycopg", "asyncpg"):
             await self.check(create_async_engine(ENGINE_URL.set(drivername=f"postgresql+{driver}", query={})))
 
     async def check(self, engine: Any) -> None:
         self.addAsyncCleanup(engine.dispose)
         sessions = async_scoped_session(async_sessionmaker(engine), asyncio.current_task)
-        processor = aio.Processor("c", limits=ONCE, database=postrider.aio.sqlalchemy.Database(sessions))
+        processor = Manual("c", limits=ONCE, database=postrider.aio.sqlalchemy.Database(sessions), api=aio)
         self.addAsyncCleanup(processor.close)
 
         async def close(*_: object) -> None:
@@ -148,8 +158,8 @@ class Asyncio(unittest.IsolatedAsyncioTestCase):
         async def in_another_task(*_: object) -> None:
             await asyncio.create_task(book())
 
-        for handler, refusal in ((close, CLOSED), (in_another_task, SECOND)):
-            with self.assertRaisesRegex(RejectedError, refusal):
-                await processor.process(message(), handler)
+        self.assertEqual((await processor.process(message(), close), take_bookings()), ("process", 1))
+        await processor.process(sent := message(), in_another_task)
+        self.assertIn(SECOND, failure_of(sent))
         await book()
         self.assertEqual(take_bookings(), 1)

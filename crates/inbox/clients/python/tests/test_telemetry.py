@@ -12,6 +12,7 @@ from pathlib import Path
 from uuid import uuid4
 
 import psycopg
+from manual import Manual
 from opentelemetry import metrics, trace
 from opentelemetry.exporter.prometheus import PrometheusMetricReader
 from opentelemetry.sdk.metrics import MeterProvider
@@ -21,7 +22,7 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 from prometheus_client import REGISTRY
 
 import postrider
-from postrider import Message, Processor, aio
+from postrider import Message, aio
 from postrider._handling.job import Job
 
 URL = os.environ["DATABASE_URL"]
@@ -33,7 +34,7 @@ def message(correlation_id=None, **fields):
 
 class Exporters(unittest.TestCase):
     def processor(self, consumer):
-        processor = Processor(
+        processor = Manual(
             consumer, URL, postrider.Limits(attempts=1), retry_for=timedelta(days=1), queue="q"
         )
         self.addCleanup(processor.close)
@@ -139,9 +140,9 @@ class Causes(unittest.IsolatedAsyncioTestCase):
                 postrider.emit(db, "order", 1, "paid", {}, correlation_id="own", causation_id="too")
             )
 
-        processor = Processor("c", URL)
+        processor = Manual("c", URL)
         self.addCleanup(processor.close)
-        processor._advance([Job(first), Job(second)], handler)
+        processor.advance([Job(first), Job(second)], handler)
         expected = [("C-1", first.id), ("own", "too"), (None, second.id), ("own", "too"), (None, None)]
         self.assertEqual(self.ids([*events, self.emit_outside()]), expected)
 
@@ -160,7 +161,7 @@ class Causes(unittest.IsolatedAsyncioTestCase):
             await both_started.wait()
             events[it.id] = await aio.emit(db, "order", 1, "paid", {})
 
-        processors = [aio.Processor("c", URL) for _ in messages]
+        processors = [Manual("c", URL, api=aio) for _ in messages]
         await asyncio.gather(
             *(processor.process(it, handler) for processor, it in zip(processors, messages, strict=True))
         )

@@ -289,11 +289,11 @@ pub(super) async fn check_crashes(subject: Subject) -> Result<()> {
     Ok(())
 }
 
-/// No delivery waits for a retry, so the second process has to notice by itself that the first is frozen.
+/// The server ends the session of the frozen process, and the second one then takes the retry.
 async fn check_frozen_retry(subject: Subject) -> Result<()> {
     let env = TestEnv::new().await?;
     env.execute("update card_service set up = false").await?;
-    let first = subject.start(&env).await?;
+    let first = subject.start_with(&env, |it| it.handler_timeout = Some(crate::loops::SHORT_LIMIT)).await?;
     env.send([typed("E-1", "card")]).await?;
     env.wait_stored("E-1 retrying failed").await?;
     let blocker = env.block_handler().await?;

@@ -1,4 +1,4 @@
-//! Handlers that end their transaction, crash, freeze or take long.
+//! Handlers that end their transaction, crash or take long.
 
 use std::time::Duration;
 
@@ -63,44 +63,6 @@ pub(super) async fn a_shutdown_during_a_handler_costs_no_attempt(subject: Subjec
         assert_eq!(env.text("select count(*) from postrider.inbox").await?, "0");
     }
     env.expect_no_failure().await
-}
-
-/// Every session changes its role, as those of a pool with `SET ROLE` do. That role may neither see nor terminate the
-/// login's sessions.
-pub(super) async fn a_frozen_process_is_replaced_and_a_slow_one_is_not(subject: Subject) -> Result<()> {
-    const SET_ROLE: &str = "
-        create role ROLE_application in role postrider_consumer role ROLE;
-        alter role ROLE set role = ROLE_application";
-    check_frozen_and_slow(subject, subject, SET_ROLE).await
-}
-
-/// Two processes receive a copy of one message. The second ends the first's session only if that is frozen.
-pub(super) async fn check_frozen_and_slow(first: Subject, second: Subject, setup: &str) -> Result<()> {
-    let check = async |frozen: bool| {
-        let env = TestEnv::new().await?;
-        env.execute(setup).await?;
-        env.send([sleeping("E-1", 600_000)]).await?;
-        // With a prefetch of 1, the copy must go to the second process.
-        let holder = first.start_with(&env, |it| it.prefetch = 1).await?;
-        wait_running(&env, 1).await?;
-        if frozen {
-            holder.freeze()?;
-        }
-        let _second = second.start(&env).await?;
-        env.send([sleeping("E-1", 0)]).await?;
-        if frozen {
-            // The second process runs the handler for the copy, or for the original if that is redelivered first.
-            env.wait_until("select last_value > 1 from handled_position_seq").await?;
-        } else {
-            env.wait_blocked(1).await?;
-            // By this time, a frozen process would have been replaced.
-            sleep(Duration::from_secs(30)).await;
-            let calls = env.text("select last_value from handled_position_seq").await?;
-            assert_eq!(calls, "1", "{second:?} has ended the handler of {first:?}");
-        }
-        anyhow::Ok(())
-    };
-    tokio::try_join!(check(true), check(false)).map(drop)
 }
 
 /// RabbitMQ 4.3 enforces the timeout to the second, and returns only the messages that have exceeded it.

@@ -7,15 +7,12 @@ use testenv::Pooler;
 use testenv::consumer::Message;
 use tokio::runtime::Builder;
 use tokio::task::spawn_blocking;
-use tokio::time::sleep;
 
 use crate::env::{PASSWORD, TestEnv, alone};
 use crate::loops::{Consumer, DEADLINE, SHORT_TIMEOUT, Subject};
-use crate::neighbour::{self, Neighbour, SHORT_REQUEST};
-use crate::remote_service::RemoteService;
 
-/// Long enough for a deadline to pass, and for several heartbeats to look at the session afterwards.
-const SLOW: Duration = Duration::from_secs(20);
+/// Long enough for a deadline to pass, and for a question about the late commit afterwards.
+const SLOW: Duration = Duration::from_secs(12);
 
 /// Makes the claim of the message `claim` take one second, and the commit of the message `commit` the given time.
 /// `slow_phases` counts those that have begun.
@@ -80,45 +77,24 @@ async fn expect_one_run_each(env: &TestEnv, consumer: &Consumer, messages: u32) 
     env.expect_no_failure().await
 }
 
-/// The handler has the only connection, so no heartbeat and no search for due retries gets through.
-pub(super) async fn short_statements_through_a_full_pooler_run_once(subject: Subject) -> Result<()> {
-    let env = TestEnv::new().await?;
-    let pooler = start_pooler(&env, 1).await?;
-    let consumer = start(subject.with_workers(1), &env, pooler.port()).await?;
-    let earlier = consumer.lines("status ").len();
-    env.send([alone("E-1", "query", &["select pg_sleep(0.25)"; 100].join("\n"))]).await?;
-    expect_one_run_each(&env, &consumer, 1).await?;
-    let changes = consumer.lines("status ").split_off(earlier);
-    ensure!(changes.is_empty(), "the status has changed while statements were answered: {changes:?}");
-    Ok(())
-}
-
 pub(super) async fn slow_phases_run_once(subject: Subject) -> Result<()> {
     let subject = subject.with_workers(4);
     tokio::try_join!(
-        async { check_with_heartbeats(subject).await.context("with direct connections") },
+        async { check_with_direct_connections(subject).await.context("with direct connections") },
         async { check_with_a_full_pool(subject).await.context("with a full pool") },
     )
     .map(drop)
 }
 
-/// The server can be asked about each session. The fourth handler reads a result that flows slowly but steadily.
-async fn check_with_heartbeats(subject: Subject) -> Result<()> {
-    // The last megabytes are still in the sockets' buffers when the session becomes idle. At this rate, they arrive well
-    // within the deadline.
-    const BYTES_PER_SECOND: u32 = 2_000_000;
-    const ROW_BYTES: u32 = 50_000;
+async fn check_with_direct_connections(subject: Subject) -> Result<()> {
     let env = TestEnv::new().await?;
     slow_down_phases(&env, SLOW).await?;
     let consumer = start(subject, &env, env.scope.addresses().postgres_port).await?;
-    consumer.database.rate(Some(BYTES_PER_SECOND));
-    let rows = SLOW.as_secs() * u64::from(BYTES_PER_SECOND / ROW_BYTES);
-    let result = format!("select repeat('x', {ROW_BYTES}) from generate_series(1, {rows})");
-    env.send(slow_messages(SLOW).into_iter().chain([without_timeout("result", &result)])).await?;
-    expect_one_run_each(&env, &consumer, 4).await
+    env.send(slow_messages(SLOW)).await?;
+    expect_one_run_each(&env, &consumer, 3).await
 }
 
-/// Three transactions fill the pool, so there is no evidence about them. A fourth has to wait for a connection.
+/// Three transactions fill the pool, so the server cannot be asked about the commit. A fourth has to wait for a connection.
 async fn check_with_a_full_pool(subject: Subject) -> Result<()> {
     let env = TestEnv::new().await?;
     slow_down_phases(&env, SLOW).await?;
@@ -147,35 +123,4 @@ async fn check_pause(subject: Subject) -> Result<()> {
     env.wait_until("select last_value >= 3 from slow_phases").await?;
     consumer.pause(DEADLINE + 3 * PHASE).await?;
     expect_one_run_each(&env, &consumer, 4).await
-}
-
-/// The neighbour takes the free connections for so long that the retries look frozen, and then keeps them busy.
-pub(super) async fn slow_retries_end_no_request_of_a_neighbour(subject: Subject) -> Result<()> {
-    const RETRIES: usize = 6;
-    const FREE: usize = 2;
-    /// `postrider.inbox_heartbeat` suspects a process after 20 seconds.
-    const LONG_REQUEST: Duration = Duration::from_secs(22);
-    /// Long enough for a heartbeat.
-    const HEARTBEAT: Duration = Duration::from_secs(5);
-
-    let env = TestEnv::new().await?;
-    env.execute(neighbour::SCHEMA).await?;
-    env.execute("alter table handled add constraint down check (false)").await?;
-    let service = RemoteService::start(RETRIES).await?;
-    let pooler = start_pooler(&env, RETRIES + FREE).await?;
-    let consumer = start(subject.with_workers(RETRIES), &env, pooler.port()).await?;
-    env.send((0..RETRIES).map(|number| service.message(&number.to_string()))).await?;
-    env.wait_until(&format!("select count(*) = {RETRIES} from postrider.inbox_deferred")).await?;
-    env.execute("alter table handled drop constraint down").await?;
-    service.wait_calls(RETRIES).await?;
-
-    let web = Neighbour::start(&env, pooler.port(), 2 * FREE, SHORT_REQUEST).await?;
-    sleep(HEARTBEAT).await;
-    Neighbour::start(&env, pooler.port(), FREE, LONG_REQUEST).await?.finish(&env).await?;
-    sleep(HEARTBEAT).await;
-    service.release();
-    env.wait_handled(RETRIES).await?;
-    web.finish(&env).await?;
-    ensure!(service.calls() == RETRIES, "{RETRIES} retries have made {} calls", service.calls());
-    consumer.wait_status("ready").await.map(drop)
 }

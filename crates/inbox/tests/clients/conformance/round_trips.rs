@@ -13,7 +13,7 @@ use crate::modes::Mode;
 
 /// Counts the requests to PostgreSQL for one message, including those of its handler.
 ///
-/// A single count can be too high, because a first use prepares statements, a slow attempt adds a heartbeat, and a loop
+/// A single count can be too high, because a first use prepares statements, and a loop
 /// polls for retries. It can be too low, because the requests after a commit may be counted for the next
 /// message. The result is therefore the lowest count that three consecutive messages have had. The counting ends early
 /// once that has reached `expected`.

@@ -1,9 +1,12 @@
-//! A loop without its database does not block a standby that can work.
+//! A loop without its database does not block a standby that can work, and stays if there is none.
 
 use std::time::Duration;
 
-use anyhow::Result;
-use testenv::consumer::Value;
+use anyhow::{Result, ensure};
+use lapin::options::QueueDeclareOptions;
+use lapin::types::FieldTable;
+use lapin::{Connection, ConnectionProperties};
+use testenv::consumer::{Queue, Value};
 use testenv::{LIMIT, eventually};
 use tokio::time::sleep;
 
@@ -30,6 +33,29 @@ pub(super) async fn an_idle_standby_without_its_database_leaves(subject: Subject
     cut_off(&standby).await?;
     let has_left = async || Ok((standby.broker.connections().await? == 0).then_some(()));
     eventually("the standby's departure", LIMIT, has_left).await
+}
+
+/// RabbitMQ would delete the queue if the loop left it, and would drop the events that are published afterwards.
+pub(super) async fn an_auto_delete_queue_survives_an_outage_of_its_only_consumer(
+    subject: Subject,
+) -> Result<()> {
+    let mut env = TestEnv::new().await?;
+    env.queue = Queue::existing(env.queue.url(), &env.scope.named("temporary"));
+    let connection = Connection::connect(env.queue.url(), ConnectionProperties::default()).await?;
+    let options = QueueDeclareOptions { durable: true, auto_delete: true, ..QueueDeclareOptions::default() };
+    let channel = connection.create_channel().await?;
+    channel.queue_declare(env.queue.name().into(), options, FieldTable::default()).await?;
+
+    let consumer = start(subject, &env).await?;
+    cut_off(&consumer).await?;
+    consumer.wait_status("database").await?;
+    // An idle loop would leave after the deadline, and one with a message ten seconds later.
+    sleep(DEADLINE + Duration::from_secs(4)).await;
+    env.send([message("E-1")]).await?;
+    sleep(Duration::from_secs(10)).await;
+    consumer.database.accept().await?;
+    ensure!(env.queue.depth().await? == 0, "the loop has given its message back");
+    env.expect_handled("E-1").await
 }
 
 /// Both replicas lose the database, and the active one never gets it back. The queue drops a message that is returned

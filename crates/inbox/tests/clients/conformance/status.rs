@@ -34,7 +34,7 @@ pub(super) async fn the_status_says_why_a_loop_is_not_consuming(subject: Subject
     second.wait_logged("reconnected").await
 }
 
-/// A consumer of 0.13.0 could do without `inbox_deferred.sql`.
+/// This inbox lacks `inbox_deferred.sql`.
 pub(super) async fn an_old_inbox_is_refused_until_it_is_upgraded(subject: Subject) -> Result<()> {
     let env = TestEnv::new().await?;
     env.execute("drop schema postrider cascade").await?;

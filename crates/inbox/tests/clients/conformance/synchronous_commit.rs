@@ -2,7 +2,7 @@
 //!
 //! A deadline must not end that wait. Cancelling or terminating it makes the commit visible. The next claim is then a
 //! duplicate, and the message is acknowledged although a failover can still lose its effect. Closing the connection does
-//! not end the wait, so a loop that abandons its commits or heartbeats uses up the server's sessions.
+//! not end the wait, so a loop that abandons its commits uses up the server's sessions.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use testenv::{Addresses, Postgres, PostgresOptions};
 use tokio::time::{Instant, sleep};
 
 use crate::env::{TestEnv, alone, shared_servers};
-use crate::loops::{Consumer, Loop, SHORT_TIMEOUT, Subject};
+use crate::loops::{Consumer, DEADLINE, Loop, SHORT_TIMEOUT, Subject};
 use crate::modes::{Mode, Variant};
 
 const WORKERS: u32 = 2;
@@ -20,9 +20,9 @@ const WORKERS: u32 = 2;
 /// Which of the consumer's commits wait for the standby.
 #[derive(Clone, Copy, Debug)]
 enum Waiting {
-    /// Heartbeats keep running, and could wrongly end the handler's commit.
+    /// The library's own commits go on.
     Handlers,
-    /// Two processes run, so that one can wait for the other's locks. Any heartbeat that writes has to wait too.
+    /// Two processes run, so that one can wait for the other's locks.
     All,
 }
 
@@ -46,10 +46,10 @@ impl Waiting {
     }
 }
 
-/// The outage is longer than a deadline, plus the 20 seconds after which a session without heartbeats is taken for frozen.
+/// The outage is longer than the server's timeouts, and than the time after which a loop gives up its messages.
 #[tokio::test]
 async fn commits_keep_waiting_for_their_standby_in_few_sessions() -> Result<()> {
-    check(Duration::from_secs(40)).await
+    check(Duration::from_secs(22)).await
 }
 
 #[tokio::test]
@@ -116,7 +116,10 @@ impl Run {
         env.execute(waiting.setup()).await?;
         let mut processes = Vec::new();
         for _ in 0..waiting.processes() {
-            processes.push(subject.start_with(&env, |it| it.statement_timeout = Some(SHORT_TIMEOUT)).await?);
+            let process = subject.start_with(&env, |it| {
+                (it.statement_timeout, it.handler_timeout) = (Some(SHORT_TIMEOUT), Some(DEADLINE));
+            });
+            processes.push(process.await?);
         }
         env.send((0..Self::MESSAGES).map(|number| alone(&number.to_string(), "placed", "{}"))).await?;
         env.wait_until(
@@ -127,8 +130,8 @@ impl Run {
     }
 
     async fn watch(&self, outage: Duration) -> Result<()> {
-        // The manual allows two for each worker, and one for heartbeats.
-        let allowed = self.waiting.processes() * (2 * WORKERS + 1);
+        // The manual allows two for each worker.
+        let allowed = self.waiting.processes() * 2 * WORKERS;
         let begun = Instant::now();
         let mut exceeded = 0;
         while begun.elapsed() < outage {
@@ -139,6 +142,8 @@ impl Run {
             exceeded = if sessions > allowed { exceeded + 1 } else { 0 };
             ensure!(exceeded < 5, "{sessions} sessions instead of {allowed} after {:.0?}", begun.elapsed());
         }
+        let is_reported = self.processes.iter().any(|process| !process.lines("status database").is_empty());
+        ensure!(is_reported, "no process has reported the wait");
         Ok(())
     }
 

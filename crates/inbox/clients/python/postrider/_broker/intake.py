@@ -5,11 +5,11 @@ from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import Any
 
+from .._deadlines.judge import may_return
 from .._handling.backoff import Outage
 from .._handling.job import Job
 from .._handling.runner import Runner
 from .._handling.scheduler import Scheduler
-from .._watchdog.judge import may_return
 from .handover import Handover, ResignedError
 from .subscription import Queue, Subscription
 
@@ -42,7 +42,7 @@ class Intake:
         self._scheduler = scheduler
         self._outage = outage
         self._post = post
-        self._handover = Handover(runner.calls.watchdog.deadline, queue.partitions.exist)
+        self._handover = Handover(runner.calls.patrol.deadline, queue.partitions.exist)
         self.subscription: Subscription | None = None
         self._in_chore = False
         self._subscribe_at = 0.0
@@ -76,7 +76,7 @@ class Intake:
     async def _subscribe(self) -> None:
         try:
             await self._runner.prepare_subscription(self._queue.partitions.exist)
-            self._handover.note_joined()
+            self._handover.note_subscription()
             self._post(self._open)
         except Exception as error:
             self._post(partial(self._retry_after, error))

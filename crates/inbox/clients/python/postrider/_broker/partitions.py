@@ -60,9 +60,9 @@ class Partitions:
                 problem = "exists too" if exists else "does not exist"
                 raise LookupError(f"partitions is {count}, but the queue {name} {problem}: {_FIX}")
 
-    def count_consumers(self, connection: Any) -> int | None:
-        """Returns how many loops are subscribed, or None if RabbitMQ does not tell."""
-        answer = _declare(connection, next(iter(self.subscriptions)))
+    def count_consumers(self, connection: Any, with_another: bool = False) -> int | None:
+        """Returns how many consumers the queue has, or None if RabbitMQ does not tell."""
+        answer = _declare(connection, next(iter(self.subscriptions)), with_another)
         return None if isinstance(answer, ChannelClosedByBroker) else int(answer.method.consumer_count)
 
     def explain_missing(self, connection: Any) -> None:
@@ -79,10 +79,14 @@ def _exists(connection: Any, queue: str) -> bool | None:
     return True
 
 
-def _declare(connection: Any, queue: str) -> Any:
+def _declare(connection: Any, queue: str, with_consumer: bool = False) -> Any:
     """Returns the answer to a passive declaration, or the error for a missing or forbidden queue."""
     try:
         with connection.channel() as channel:
+            if with_consumer:
+                # The low priority leaves any message to the loop's real consumer, which is idle.
+                channel.basic_qos(prefetch_count=1)
+                channel.basic_consume(queue, lambda *_: None, arguments={"x-priority": -1})
             return channel.queue_declare(queue, passive=True)
     except ChannelClosedByBroker as error:
         if error.reply_code not in (NOT_FOUND, ACCESS_REFUSED):

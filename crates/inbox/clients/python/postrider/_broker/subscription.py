@@ -8,6 +8,7 @@ import warnings
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 import pika
@@ -21,7 +22,7 @@ from .._route import with_original_route
 from .._telemetry.log import log
 from .._telemetry.status import SUBSCRIPTION, Status
 from .acknowledgements import LONGEST_WAIT, Acknowledgements
-from .handover import LEFT, LeftError
+from .handover import LEFT, Count, LeftError
 from .partitions import Partitions
 from .url import brokers
 
@@ -86,7 +87,7 @@ class Subscription:
         spare: int,
         receive: Callable[[Job | Exception], object],
         status: Status,
-        check: Callable[[Callable[[], int | None]], None],
+        check: Callable[[Count], None],
         if_unattended: bool,
     ) -> None:
         self._check = check
@@ -197,31 +198,30 @@ class Subscription:
             connection.process_data_events(time_limit=max(0, min(remaining, LONGEST_WAIT)))
             if not channel.is_open or len(channel.consumer_tags) < len(partitions.subscriptions):
                 raise ConnectionError("RabbitMQ closed the channel or cancelled the consumer")
-            self._check(lambda: self._count_consumers(connection))
+            self._check(partial(self._count_consumers, connection))
         self._send()
         # The answer shows that the broker has read the acknowledgements before the connection is dropped.
         _start_deadline(connection, 2)
         channel.basic_qos(prefetch_count=self._queue.prefetch)
         return True
 
-    def _count_consumers(self, connection: pika.BlockingConnection) -> int | None:
+    def _count_consumers(self, connection: pika.BlockingConnection, with_another: bool) -> int | None:
         deadline = _start_deadline(connection)
-        count = self._queue.partitions.count_consumers(connection)
+        count = self._queue.partitions.count_consumers(connection, with_another)
         connection._impl.ioloop.remove_timeout(deadline)
         connection.process_data_events()  # The messages of a consumer that has just left may have arrived.
         return count
 
 
 def _keep_undecodable_messages(channel: Any) -> None:
-    """Makes a message with a very deep header fail the connection, because pika would discard it."""
+    """Delivers a message with a very deep header without its properties, because pika would discard it."""
     deliver = channel._on_deliver
 
-    def deliver_or_fail(method: object, header: Any, body: bytes) -> None:
-        if header.decode_error is not None:
-            raise header.decode_error
+    def deliver_anyway(method: object, header: Any, body: bytes) -> None:
+        header.decode_error = None
         deliver(method, header, body)
 
-    channel._on_deliver = deliver_or_fail
+    channel._on_deliver = deliver_anyway
 
 
 def _start_deadline(connection: pika.BlockingConnection, seconds: float = _DEADLINE) -> Any:

@@ -1,4 +1,4 @@
-"""Lets an adapter tell the watchdog about the transaction that it is running."""
+"""Lets an adapter tell the patrol about the transaction that it is running."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -49,7 +49,7 @@ def confirm_commit(ask: Ask, ask_in_transaction: Ask) -> None:
 
 @contextmanager
 def running_hooks() -> Iterator[None]:
-    """Surrounds the application's code that runs after a commit, which has no time limit."""
+    """Surrounds the application's code that runs after a commit, which is never interrupted."""
     if watch := watched.get():
         watch.enter_hooks()
     try:

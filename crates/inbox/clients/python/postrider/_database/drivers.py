@@ -6,7 +6,6 @@ None of them has a client-side timeout, but each ends a wait with an error when 
 
 import asyncio
 import socket
-import struct
 import sys
 import threading
 from types import FrameType
@@ -14,9 +13,6 @@ from typing import Any
 
 import psycopg
 from psycopg.pq import TransactionStatus
-
-#: The fields `tcpi_bytes_acked` and `tcpi_bytes_received` of Linux's `struct tcp_info`.
-_TCP_BYTES = struct.Struct("120xQQ")
 
 #: How often, and after how many seconds each, a connection must be found busy. Meanwhile another thread can
 #: finish its statement, and an event loop can close a generator that nothing refers to.
@@ -61,7 +57,8 @@ def _is_in_use(driver: Any) -> bool:
     """Whether a thread or task that has outlived its handler is running a statement."""
     connection = _unwrap(driver)
     if isinstance(connection, psycopg.Connection):
-        return bool(is_waiting(connection))
+        awaited_ones = map(_awaited_in, sys._current_frames().values())
+        return any(getattr(it, "pgconn", None) is connection.pgconn for it in awaited_ones)
     for task in asyncio.all_tasks():
         awaited: Any = task.get_coro()
         while frame := getattr(awaited, "cr_frame", None):
@@ -80,44 +77,6 @@ def _is_wait(frame: FrameType) -> bool:
 def replace_lock(connection: Any) -> None:
     """Keeps later calls on a psycopg connection that is no longer usable from waiting before they fail."""
     connection.lock = asyncio.Lock() if isinstance(connection, psycopg.AsyncConnection) else threading.Lock()
-
-
-def backend_pid(driver: Any) -> int | None:
-    connection = _unwrap(driver)
-    try:
-        is_asyncpg = hasattr(connection, "get_server_pid")
-        return int(connection.get_server_pid() if is_asyncpg else connection.info.backend_pid)
-    except Exception:
-        return None
-
-
-def traffic(driver: Any) -> tuple[int, int] | None:
-    """The bytes that the connection has received and sent. Only Linux counts them, and only for TCP."""
-    if sys.platform != "linux":
-        return None
-    try:
-        with socket.socket(fileno=socket.dup(_descriptor(driver))) as copy:
-            info = copy.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_BYTES.size)
-        sent, received = _TCP_BYTES.unpack(info)
-    except Exception:
-        return None
-    return (received, sent) if received else None
-
-
-def is_waiting(driver: Any) -> bool | None:
-    """Whether the connection is waiting for the server. Returns None if that is unknown."""
-    # The status of a psycopg connection is also ACTIVE while a handler works on the rows of a stream.
-    if isinstance(driver, psycopg.Connection):
-        awaited = map(_awaited_in, sys._current_frames().values())
-        return any(getattr(it, "pgconn", None) is driver.pgconn for it in awaited)
-    if hasattr(driver, "_is_waiting"):
-        return bool(driver._is_waiting)
-    try:
-        if hasattr(_unwrap(driver), "get_server_pid"):
-            return bool(driver._execute_mutex.locked())
-        return bool(_unwrap(driver).info.transaction_status == TransactionStatus.ACTIVE)
-    except Exception:
-        return None
 
 
 def awaited_by(thread: int) -> Any:

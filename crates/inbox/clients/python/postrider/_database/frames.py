@@ -10,12 +10,8 @@ from types import FrameType
 def release_all(error: BaseException) -> None:
     """Clears every frame. A generator that nothing else refers to runs its cleanup during this call."""
     for frame in clearable_frames(error):
-        clear(frame)
-
-
-def clear(frame: FrameType) -> None:
-    with suppress(RuntimeError):  # The frame is still running.
-        frame.clear()
+        with suppress(RuntimeError):  # The frame is still running.
+            frame.clear()
 
 
 def clearable_frames(error: BaseException) -> Iterator[FrameType]:

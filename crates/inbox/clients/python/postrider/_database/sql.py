@@ -49,29 +49,50 @@ _COUNT_CLAIM = (
     "set_config('postrider.claims', concat(current_setting('postrider.claims', true), '.'), true) <> ''"
 )
 
-_START = "concat_ws(' ', verdict, attempts, extract(epoch from first_failed_at)::bigint, last_error)"
+#: The server ends a session this long after the handler's time limit, so that a live client is first.
+_SERVER_DELAY_MS = 2000
 
 COMPLETE = "select postrider.inbox_complete(%s, %s, %s, %s, source => %s)"
 FAIL = "select postrider.inbox_fail(%s, %s, %s, %s, source => %s)"
 EXTEND = "select postrider.inbox_extend(%s, %s, %s, %s, source => %s)"
 
 
-def setup(
-    limits: Limits, process: int, read_committed: bool, idle_timeout: int = 0, lock_timeout: int = 0
-) -> list[str]:
-    """Overrides the role's defaults, locally so that a pooler can be used, and names the transaction."""
+def handler_setup(limits: Limits) -> list[str]:
+    """Overrides the role's defaults, locally so that a pooler can be used."""
     return [
-        f"set transaction {'isolation level read committed ' if read_committed else ''}read write",
+        "set transaction read write",
         f"select set_config('statement_timeout', '{_timeout(limits)}', true),"
-        f" set_config('lock_timeout', '{lock_timeout * 1000}', true),"
-        f" set_config('idle_in_transaction_session_timeout', '{idle_timeout * 1000}', true),"
-        f" pg_advisory_xact_lock_shared(1886352244, {process})::text",
+        f" set_config('lock_timeout', '0', true), {_handler_limits(limits)}",
     ]
 
 
-def guard_call(limits: Limits, process: int) -> str:
-    """A source for `claim` that stands in for `setup` and `GUARD`, except for the savepoint."""
-    return f"postrider.inbox_guard({process}, {_timeout(limits)})"
+def guard_call(limits: Limits) -> str:
+    """A source for `claim` that stands in for `handler_setup` and `GUARD`, except for the savepoint."""
+    return f"(select {_handler_limits(limits)} from postrider.inbox_guard(null, {_timeout(limits)})) as guard"
+
+
+def _handler_limits(limits: Limits) -> str:
+    """Makes the server end the session of a client that has frozen, vanished or closed its connection.
+
+    None of these settings ends a wait for a standby. Other systems than Linux refuse or log the last two.
+    """
+    idle = math.ceil(limits.handler_timeout * 1000) + _SERVER_DELAY_MS
+    return (
+        f"set_config('idle_in_transaction_session_timeout', '{idle}', true),"
+        f" case when version() ~ 'linux' then concat(set_config('tcp_user_timeout', '{idle}', true),"
+        " set_config('client_connection_check_interval', '1000', true)) end"
+    )
+
+
+def call_setup(limits: Limits, idle_timeout: int, lock_timeout: int, needs_proof: bool) -> list[str]:
+    """Prepares a short transaction of the library. It waits for standbys only if it needs proof."""
+    return [
+        "set transaction isolation level read committed read write",
+        f"select set_config('statement_timeout', '{_timeout(limits)}', true),"
+        f" set_config('lock_timeout', '{lock_timeout * 1000}', true),"
+        f" set_config('idle_in_transaction_session_timeout', '{idle_timeout * 1000}', true)"
+        + ("" if needs_proof else ", set_config('synchronous_commit', 'local', true)"),
+    ]
 
 
 def take_turn(inbox: Inbox) -> str:
@@ -161,7 +182,10 @@ def begin(inbox: Inbox, message: Message, lease: timedelta) -> Statement:
 
 def start_in_order(arguments: Claim, alone: bool) -> Statement:
     return (
-        Inline(f"select {_START} from postrider.inbox_start_in_order(%s, %s, %s, %s, %s)"),
+        Inline(
+            "select concat_ws(' ', verdict, last_error)"
+            " from postrider.inbox_start_in_order(%s, %s, %s, %s, %s)"
+        ),
         [arguments.consumer, arguments.message_id, arguments.aggregate, alone, arguments.source],
     )
 
@@ -203,7 +227,7 @@ def require_no_transaction(connection: Connection[Any] | AsyncConnection[Any]) -
 
 
 def _timeout(limits: Limits) -> int:
-    return math.ceil(limits.statement_timeout * 1000)
+    return math.ceil((limits.statement_timeout or limits.handler_timeout) * 1000)
 
 
 def _valid_id(message: Message) -> str:

@@ -1,30 +1,22 @@
-"""Fails an attempt in which SQLAlchemy would discard a handler's work, or commit it without the claim."""
+"""Keeps SQLAlchemy from discarding a handler's work, or committing it without the claim."""
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
-from functools import partial
-from typing import Any
 
 from sqlalchemy import Connection, Engine, event
 from sqlalchemy.exc import DBAPIError, InvalidRequestError
-from sqlalchemy.orm import Session, SessionTransaction
-from sqlalchemy.sql.expression import ReleaseSavepointClause, RollbackToSavepointClause, SavepointClause
+from sqlalchemy.orm import Session
 
 from .errors import sqlstate
 from .routing import on_primary
 
-_CLOSED = (
-    "the handler's session was closed with uncommitted work, by close(), remove() or the end of"
-    " `with Session()`: call its commit() or rollback() first"
-)
 _SECOND_SESSION = (
     "a handler has written through another session or connection of its engine, which would commit again at"
     " every attempt: use the handler's session, or give Database the scoped_session, such as db.session."
     " A write that must outlast a failed attempt needs an engine of its own"
 )
 
-_SAVEPOINTS = (SavepointClause, ReleaseSavepointClause, RollbackToSavepointClause)
 _HAS_WRITTEN = on_primary("select pg_current_xact_id_if_assigned() is not null")
 
 #: The guard of the running handler. The handler's tasks inherit it, and other threads and requests do not.
@@ -38,24 +30,21 @@ class Guard:
         self._session = session
         self._connection = connection
         self._is_watching = False
-        #: The session's latest transaction in which a statement may have written.
-        self._written: SessionTransaction | None = None
         self._refusal: str | None = None
 
     @contextmanager
     def watching(self) -> Iterator[None]:
         """Surrounds the handler. It raises even if the handler has caught a refusal."""
         session = self._session
-        closers = {"close": session.close, "reset": session.reset}
-        vars(session).update({name: partial(self._close, close) for name, close in closers.items()})
-        event.listen(self._connection, "before_cursor_execute", self._note_statement, named=True)
+        # Shared code may close the session as a request would, which would roll back the handler's work.
+        closers = dict.fromkeys(("close", "reset"), lambda: None)
+        vars(session).update(closers)
         self._is_watching, token = True, _running.set(self)
         try:
             yield
         finally:
             self._is_watching = False  # A task that outlives the handler has a copy of the context.
             _running.reset(token)
-            event.remove(self._connection, "before_cursor_execute", self._note_statement)
             for name in closers:
                 del vars(session)[name]
         if self._refusal:
@@ -67,19 +56,6 @@ class Guard:
         if is_second and _undo_writes(other):
             self._refusal = _SECOND_SESSION
             raise InvalidRequestError(_SECOND_SESSION)
-
-    def _note_statement(self, context: Any, **_: object) -> None:
-        statement = getattr(getattr(context, "compiled", None), "statement", None)
-        if not (getattr(statement, "is_select", False) or isinstance(statement, _SAVEPOINTS)):
-            self._written = self._session.get_transaction()
-
-    def _close(self, close: Callable[[], None]) -> None:
-        """Does not raise, because that would hide the error of a handler that is failing."""
-        session = self._session
-        has_written = self._written is not None and self._written is session.get_transaction()
-        if has_written or session.new or session.dirty or session.deleted:
-            self._refusal = _CLOSED
-        close()
 
 
 def _undo_writes(connection: Connection) -> bool:

@@ -7,12 +7,12 @@ from uuid import uuid4
 
 from .._database import errors, sql
 from .._database.proof import RolledBackError, UnknownOutcomeError
+from .._deadlines.calls import LOCK_WAIT, Calls
+from .._deadlines.runtime import Runtime
+from .._deadlines.watch import CrowdedError, DeadlineError, Watch
 from .._model import EarlyError, Inbox, Limits, Message, MismatchError, PoisonError, describe, is_interruption
 from .._redaction import describe_failure
 from .._telemetry.log import log
-from .._watchdog.calls import LOCK_WAIT, Calls
-from .._watchdog.runtime import Runtime
-from .._watchdog.watch import CrowdedError, DeadlineError, Watch
 from .job import Job
 from .notes import Notes
 from .reporter import Reporter
@@ -49,8 +49,6 @@ class Attempt:
         self._turns_until = 0.0
         #: Whether the role's transactions are read-only by default, which a function cannot override.
         self._has_read_only_role = False
-        #: Whether something runs retries. Only then are messages stored, and can other handlers be running.
-        self.is_attended = False
 
     async def check(self, limits: Limits | None = None) -> None:
         """Raises unless the database accepts a claim. The trial claim is rolled back."""
@@ -62,22 +60,28 @@ class Attempt:
         claim = self._claim_of(job)._replace(origin=self.origin._replace(is_serial=False))
         await self._transact(job, claim, Record(), roll_back, limits=limits)
 
-    async def run(self, jobs: list[Job], handler: AnyHandler) -> list[tuple[Job, Result]]:
+    async def run(
+        self, jobs: list[Job], handler: AnyHandler, on_timeout: Callable[[tuple[Job, Result]], None]
+    ) -> list[tuple[Job, Result]]:
         """Returns the results of the jobs that were committed, or that of the one that has failed.
 
         A job has no result if it was not reached, or was rolled back for a shutdown or for another job.
+        If a handler is still running at its time limit, the patrol passes its result to `on_timeout`.
         """
         first, started = jobs[0], time.monotonic()
         for job in jobs:
             with suppress(PoisonError):
                 job.sequence = job.sequence or sql.sequence(self._inbox, job.message)
+        record = Record(self._calls.limits.handler_timeout, on_timeout)
         try:
-            results = await self._handle(jobs, handler)
+            results = await self._handle(jobs, handler, record)
         except Warning:
             raise  # The program treats warnings as errors, and a driver's warning is not an outage.
         except Exception as error:
             is_contended = errors.is_timeout(error) and await self._accepts_other_messages()
             results = [(first, Result("contended", _CONTENDED) if is_contended else _before_handler(error))]
+        if results and results[0][1].kind == "timed_out":
+            return results  # The jobs may belong to another worker by now.
         if len(jobs) > 1 and results and results[0][1].kind == "conflict":
             self._split(results[0][1].text, is_conflict=True)
         try:
@@ -90,36 +94,26 @@ class Attempt:
             job.seconds = seconds
         return results
 
-    async def note_crash(self, job: Job) -> None:
-        """Makes the message's next delivery find that its last attempt has ended the process."""
-        with suppress(Exception):
-            await self._notes.start(job, self._claim_of(job), alone=True)
-
     async def _accepts_other_messages(self) -> bool:
         """Tells a lock on one message from a locked table or an overloaded server."""
-        if self._calls.watchdog.abandoned:
-            return (
-                False  # The lock may belong to one of our own dead connections, which is part of an outage.
-            )
         try:
             await self.check(Limits(statement_timeout=LOCK_WAIT))
         except Exception:
             return False
         return True
 
-    async def _handle(self, jobs: list[Job], handler: AnyHandler) -> list[tuple[Job, Result]]:
+    async def _handle(self, jobs: list[Job], handler: AnyHandler, record: Record) -> list[tuple[Job, Result]]:
         """Claims, handles and commits. Raises if it has not reached a handler."""
-        first, record, is_stopping = jobs[0], Record(), self._runtime.is_stopping
+        first, is_stopping = jobs[0], self._runtime.is_stopping
         claim = self._claim_of(first)
         if first.message.redelivered and not (first.noted or first.taken):
-            if self.is_attended and _is_worn(first.message):
+            if _is_worn(first.message):
                 return [(first, Result("worn"))]
-            alone = first.alone or not self.is_attended
-            if refusal := await self._notes.start(first, claim, alone):
+            if refusal := await self._notes.start(first, claim, first.alone):
                 return [(first, refusal)]
 
         async def work(watch: Watch) -> None:
-            if self.is_attended and is_stopping():
+            if is_stopping():
                 raise RollbackError  # This worker has been waiting for a connection or a lock.
             await handle_all(
                 watch, self._inbox, jobs, handler, record, is_stopping, self._reporter, self.origin
@@ -184,11 +178,11 @@ class Attempt:
                     self._has_read_only_role or take_turn
                 )
                 if record.one_call:
-                    source, setup = sql.guard_call(limits, watch.number), []
+                    source, setup = sql.guard_call(limits), []
                 else:
                     turn = [sql.take_turn(self._inbox)] if take_turn else []
                     source = sql.ANY_ISOLATION
-                    setup = sql.setup(limits, watch.number, read_committed=False) + turn + sql.GUARD
+                    setup = sql.handler_setup(limits) + turn + sql.GUARD
                 claim = sql.claim(arguments, f"{source} {sql.SUPPORTED_INBOX}")
                 verdict = await watch.fetch_with_ticket(*claim, setup)
                 self._reporter.database_works()
@@ -235,7 +229,7 @@ def _before_handler(error: Exception) -> Result:
         case PoisonError():
             return Result("invalid", describe(error))
     if errors.is_about_the_message(error):
-        return Result("invalid", errors.explain(error), attempts=1)
+        return Result("invalid", errors.explain(error))
     return (
         Result("conflict", errors.explain(error), error) if errors.is_conflict(error) else _unavailable(error)
     )

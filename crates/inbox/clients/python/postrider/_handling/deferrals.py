@@ -5,10 +5,10 @@ from base64 import b64decode, b64encode
 from datetime import timedelta
 
 from .._database import sql
+from .._deadlines.calls import Calls
 from .._model import Inbox, Message, is_text
 from .._redaction import describe_failure
 from .._route import with_original_route
-from .._watchdog.calls import Calls
 from . import properties as stored_properties
 from .job import Job, Taken
 from .result import Result
@@ -22,7 +22,10 @@ _TAKE = sql.Inline(
     " encode(body, 'base64'), number, attempt, source, aggregate, seq)::text"
     f" from postrider.inbox_take(%s, %s, %s, %s) {sql.SUPPORTED_INBOX}"
 )
-_SETTLE = "select postrider.inbox_settle(%s, %s, make_interval(secs => %s), %s, %s)"
+_SETTLE = (
+    "select postrider.inbox_settle(%s, %s, make_interval(secs => %s), %s, %s)"
+    " from set_config('postrider.serial', %s, true)"
+)
 
 _DEFAULT_RETRY_FOR = timedelta(days=3)
 #: `timedelta.max` would overflow an interval.
@@ -45,6 +48,8 @@ class Deferrals:
         self._queue = queue
         self._seconds = min(retry_for, _LONGEST).total_seconds()
         self._bookmark: str | None = None
+        #: Whether retries exclude deliveries, so that failing ones must leave time for those.
+        self.is_serial = True
 
     async def take(self, alone: bool) -> Job | str:
         """Returns a retry, or another verdict of `inbox_take`."""
@@ -90,8 +95,9 @@ class Deferrals:
     def _settle(self, job: Job, taken: Taken) -> list[sql.Statement]:
         """The statement that ends a retry, and an alternative in ASCII."""
         query = _SETTLE if job.step.cause.text else sql.Inline(_SETTLE)
+        serial = "on" if self.is_serial else "off"
         return [
-            (query, [taken.number, taken.attempt, self._seconds, job.step.reason, error or None])
+            (query, [taken.number, taken.attempt, self._seconds, job.step.reason, error or None, serial])
             for error in (job.step.cause.text, _as_ascii(job.step.cause.text))
         ]
 

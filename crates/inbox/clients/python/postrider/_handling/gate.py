@@ -2,7 +2,7 @@
 
 import threading
 
-from .._watchdog.runtime import Runtime
+from .._deadlines.runtime import Runtime
 
 
 class Gate:

@@ -41,6 +41,8 @@ class Job:
         self.due = 0.0
         #: The duration of the last attempt.
         self.seconds = 0.0
+        #: The job of its batch whose handler has timed out, until a new worker has recorded that.
+        self.timed_out: tuple[Job, Result] | None = None
 
         # The scheduler handles jobs with equal keys in order.
         self.key: object = None
@@ -61,7 +63,7 @@ class Job:
 
     @property
     def done(self) -> bool:
-        return self.step.action in ("acknowledge", "reject")
+        return self.step.action == "acknowledge"
 
     @property
     def alone(self) -> bool:
@@ -69,9 +71,7 @@ class Job:
         return self.history.alone and self.step.action == "wait"
 
     def verdict(self) -> Outcome:
-        """What a processor returns or raises for a job that is done."""
-        if self.step.action == "reject":
-            raise self.step.cause.as_rejection()
+        """What a processor returns for a job that is done."""
         match self.result.kind:
             case "process" | "duplicate" | "stale" as outcome:
                 return outcome

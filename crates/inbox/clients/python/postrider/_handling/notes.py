@@ -1,10 +1,8 @@
 """What a consumer writes about an attempt outside the handler's transaction."""
 
-from datetime import UTC, datetime
-
 from .._database import errors, sql
+from .._deadlines.calls import Calls
 from .._model import Inbox, is_text
-from .._watchdog.calls import Calls
 from .job import Job
 from .result import Result
 
@@ -18,14 +16,13 @@ class Notes:
         """Makes the attempt count even if the process dies. Returns a result if the handler must not run."""
         await self.set_baseline(job)
         answer = await self._calls.call(sql.start_in_order(claim, alone), is_impatient=True)
-        match str(answer).split(" ", 3):
+        match str(answer).split(" ", 1):
             case ["defer", *_]:
                 return Result("behind")
             case ["alone", *_]:
                 return Result("suspect")
-            case ["exhausted", attempts, since, text]:
-                first_failed_at = datetime.fromtimestamp(int(since), UTC)
-                return Result("crashed", text, None, int(attempts), first_failed_at)
+            case ["exhausted", text]:
+                return Result("crashed", text)
             case ["start", *_]:
                 job.noted = True
         return None

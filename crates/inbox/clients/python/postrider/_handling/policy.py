@@ -21,10 +21,10 @@ Problem = Literal["database", "full"]
 class Step(NamedTuple):
     """What the runner does next with a message. "wait" is followed by an attempt."""
 
-    action: Literal["acknowledge", "wait", "store", "reject"]
-    #: The result that has led to storing or rejecting. The default means that nothing has failed.
+    action: Literal["acknowledge", "wait", "store"]
+    #: The result that has led to storing. The default means that nothing has failed.
     cause: Result = Result("process")
-    #: The reason that is stored with the message, or for which it is rejected.
+    #: The reason that is stored with the message.
     reason: str | None = None
     #: The seconds before the action, without jitter.
     pause: float = 0
@@ -89,7 +89,7 @@ class Policy:
                 # This is probably an outage. The handler is blamed if it recurs while the database works.
                 history.lost_after = self._outages
                 return Step("wait", pause=0.1)
-            case "failed" | "conflict":
+            case "failed" | "timed_out" | "conflict":
                 return self._after_failure(history, result)
             case "poison":
                 history.failures += 1
@@ -99,10 +99,8 @@ class Policy:
             case "outage":
                 self._outages += 1
                 history.outages += 1
-                is_excused = last.cause.kind == "lost" and history.losses <= _FREE_LOSSES
+                is_excused = last.cause.kind in ("lost", "timed_out") and history.losses <= _FREE_LOSSES
                 return (Step("wait") if is_excused else last).repeat(doubling(history.outages, 5), "database")
-            case "unattended":
-                return self._keep_or_reject(last, history)
         return self._set_aside(last, history, result)
 
     def _is_retried_in_place(self, history: History) -> bool:
@@ -114,20 +112,6 @@ class Policy:
         if self._is_retried_in_place(history) and history.failures < self._attempts and not result.exit:
             return Step("wait", result, pause=doubling(history.failures, 30), outcome="retry")
         return Step("store", result, "failed")
-
-    def _keep_or_reject(self, last: Step, history: History) -> Step:
-        """Decides about a message that was not stored, because nothing would retry it."""
-        if last.reason == "failed":
-            if not self._is_retried_in_place(history) or history.failures < self._attempts:
-                return Step("wait", last.cause, pause=doubling(history.failures, 30), outcome="retry")
-        elif last.reason in (None, "early"):
-            history.holds += 1
-            # A missing number may be behind this message in the queue.
-            if last.cause.kind != "early" or history.holds < self._attempts:
-                return Step("wait", last.cause, pause=doubling(history.holds, 30))
-        reason = "exhausted" if last.reason in ("failed", "crashed") else last.reason
-        cause = last.cause._replace(attempts=max(last.cause.attempts, history.failures))
-        return Step("reject", cause, reason, outcome=reason)
 
     def _set_aside(self, last: Step, history: History, result: Result) -> Step:
         """Decides about a message that cannot be handled now."""

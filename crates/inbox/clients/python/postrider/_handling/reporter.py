@@ -28,7 +28,6 @@ _FULL = (
     "the deferred messages have reached their limit, so no delivery is handled:"
     " see `postrider inbox list`, or raise the limit in postrider.inbox_limit"
 )
-_UNATTENDED = "kept in this process, because run_due has not been called: %s"
 
 
 class Reporter:
@@ -113,11 +112,7 @@ class Reporter:
         """A failure is logged when it has been stored, together with what has become of the message."""
         message, result, cause = job.message, job.result, job.step.cause
         match result.kind:
-            case "unattended":
-                if not job.done:
-                    text = cause.text or "a deferred message is in its way, see `postrider inbox list`"
-                    _log_message(WARNING, message, _UNATTENDED, text, error=cause.error)
-            case "failed" | "conflict" | "lost" if job.step.outcome == "retry":
+            case "failed" | "timed_out" | "conflict" | "lost" if job.step.outcome == "retry":
                 text = "failure %d: %s"
                 _log_message(WARNING, message, text, job.history.failures, cause.text, error=cause.error)
             case "worn":

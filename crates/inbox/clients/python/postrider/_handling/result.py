@@ -1,9 +1,8 @@
 """What an attempt or a step tells the policy."""
 
-from datetime import datetime
 from typing import Literal, NamedTuple
 
-from .._model import EarlyError, MismatchError, PoisonError, RejectedError, asks_to_exit
+from .._model import asks_to_exit
 
 Kind = Literal[
     # An attempt has committed, with this verdict.
@@ -23,6 +22,7 @@ Kind = Literal[
     "failed",
     "poison",  # The handler raised `PoisonError` or ended the transaction.
     "conflict",  # A serialization failure or a deadlock occurred.
+    "timed_out",  # The handler has exceeded its time limit.
     "lost",  # The handler lost its connection.
     "interrupted",  # A shutdown has ended a retry.
     # The step "store" has ended. It can also find that the message is a duplicate or stale.
@@ -33,13 +33,10 @@ Kind = Literal[
     "hold",  # The aggregate is catching up, so the delivery was not stored.
     "full",  # The deferred messages are at their limit.
     "locked",  # Another transaction has locked the aggregate.
-    "unattended",  # Nothing was stored, because nothing would retry it.
     # An attempt or a step could not use the database.
     "outage",
     "crowded",  # There was no free connection, although the database is answering other transactions.
 ]
-
-_REJECTIONS = {"early": EarlyError, "mismatch": MismatchError, "invalid": PoisonError, "poison": PoisonError}
 
 
 class Result(NamedTuple):
@@ -47,17 +44,8 @@ class Result(NamedTuple):
     #: The description that is logged, and stored with the message.
     text: str = ""
     error: BaseException | None = None
-    #: The failures that a rejection reports.
-    attempts: int = 0
-    first_failed_at: datetime | None = None
 
     @property
     def exit(self) -> BaseException | None:
         """The handler's error, if it asks the program to exit."""
         return self.error if self.error is not None and asks_to_exit(self.error) else None
-
-    def as_rejection(self) -> RejectedError:
-        """The error for a message that is rejected because of this result."""
-        rejection = _REJECTIONS.get(self.kind, RejectedError)(self.text, self.attempts, self.first_failed_at)
-        rejection.__cause__ = self.error
-        return rejection

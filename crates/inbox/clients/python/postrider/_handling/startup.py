@@ -1,8 +1,8 @@
 """What a consumer does about deferred messages that were stored under other settings."""
 
 from .._database import errors
+from .._deadlines.calls import Calls
 from .._telemetry.log import log
-from .._watchdog.calls import Calls
 
 
 class Startup:
@@ -10,7 +10,7 @@ class Startup:
         self._calls = calls
         self._consumer = consumer
         self._queue = queue
-        self.has_looked = False
+        self._has_looked = False
 
     async def adopt_partitions(self) -> None:
         """Takes over the deferred messages that were stored under the names of single partitions."""
@@ -18,18 +18,17 @@ class Startup:
         if moved := await self._calls.call((query, [self._consumer, self._queue])):
             log.info("moved %d deferred messages from single partitions to %s", moved, self._queue)
 
-    async def warn_of_stranded(self, is_attended: bool) -> None:
+    async def warn_of_stranded(self) -> None:
         """Logs once if there are deferred messages that this consumer will not retry. It never raises."""
-        if self.has_looked:
+        if self._has_looked:
             return
-        self.has_looked = True
+        self._has_looked = True
         query = "select postrider.inbox_stranded(%s, %s)"
-        queue = self._queue if is_attended else None
         try:
-            if warning := await self._calls.call((query, [self._consumer, queue])):
+            if warning := await self._calls.call((query, [self._consumer, self._queue])):
                 log.warning("%s", warning)
         except Exception as error:
             if errors.is_connection_error(error):
-                self.has_looked = False
+                self._has_looked = False
             else:
                 log.warning("cannot look for stranded deferred messages: %s", errors.explain(error))

@@ -5,15 +5,16 @@ import inspect
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any, Literal, get_args
 
 from psycopg import AsyncConnection, Connection
 
 from .._database import drivers, errors, sql
 from .._database.adapters import has_library_cleanup
+from .._deadlines.watch import Watch
 from .._model import Inbox, Message, PoisonError, asks_to_exit, detached, is_standard_exit
 from .._redaction import describe_failure
-from .._watchdog.watch import Watch
 from .cleanup import HandlerError
 from .job import Job
 from .reporter import Reporter
@@ -34,6 +35,9 @@ Excuse = Literal[
 #: The SQLSTATEs for a missing cursor, a missing savepoint and a missing transaction.
 _GONE = ("34000", "3B001", "25P01")
 
+#: The SQLSTATE with which the server enforces the handler's time limit.
+_IDLE_TIMEOUT = "25P03"
+
 _ENDED = "the handler committed or rolled back, and may have written outside the transaction"
 _LEFT_OPEN = "the handler has left a result or a COPY open: finish or close it before you return"
 
@@ -46,6 +50,10 @@ class RollbackError(Exception):
 class Record:
     """What has happened in one transaction. Each field is set at the moment that it describes."""
 
+    #: The seconds for which each handler may run.
+    handler_timeout: float = 0
+    #: Called from the patrol with the failure of a handler that has timed out and is still running.
+    on_timeout: Callable[[tuple[Job, Result]], None] = lambda _: None
     #: Whether it was set up by `postrider.inbox_guard`, which cannot set a savepoint.
     one_call: bool = False
     #: The jobs that it has claimed, with their results if it commits.
@@ -61,6 +69,9 @@ class Record:
 
     def fail(self, job: Job, error: BaseException, state: State) -> None:
         """Classifies an error of the handler or the commit."""
+        if errors.sqlstate(error) == _IDLE_TIMEOUT:
+            self.time_out(job)
+            return
         text = describe_failure(error)
         if state == "ended":
             # Another attempt could repeat what the handler wrote outside the transaction.
@@ -76,6 +87,19 @@ class Record:
             self.excuses.clear()  # The handler must not run again, and nothing may hide a request to exit.
         elif result.kind == "conflict":
             self.excuses.discard("batch")  # A conflict costs no attempt anyway.
+
+    def time_out(self, job: Job) -> tuple[Job, Result]:
+        """Nothing excuses this failure, because another attempt could take just as long."""
+        error = TimeoutError(
+            f"the handler has not returned within {self.handler_timeout:g} s:"
+            " raise handler_timeout if it needs longer"
+        )
+        self.failure = job, Result("timed_out", describe_failure(error), error)
+        self.excuses.clear()
+        return self.failure
+
+    def expire(self, job: Job) -> None:
+        self.on_timeout(self.time_out(job))
 
     @property
     def failure_counts(self) -> bool:
@@ -114,10 +138,10 @@ async def handle_all(
             if record.claimed[-1][1].kind == "process":
                 in_handler, raised = True, HandlerError(is_stopping)
                 record.handlers += 1
-                watch.begin("handler")
                 # A message that fails is stored as it was delivered.
                 message = detached(job.message)
-                with raised, reporter.handling(message), raised:
+                timed = watch.calling(partial(record.expire, job))
+                with raised, timed, raised, reporter.handling(message), raised:
                     async with watch.transaction.for_handler() as argument:
                         # An application's own adapter cannot name its connection in any other way.
                         if watch.driver is None and isinstance(argument, Connection | AsyncConnection):
@@ -140,6 +164,10 @@ async def handle_all(
         watch.begin("library")
         if is_standard_exit(error) or not (in_handler or isinstance(error, Exception)):
             raise
+        if watch.has_timed_out and not asks_to_exit(error):
+            watch.has_failed_handler = True
+            record.time_out(record.claimed[-1][0])
+            raise RollbackError from None
         # Until a shutdown, the cancellation of another task and a program's own request to exit are failures.
         if (isinstance(error, asyncio.CancelledError) or asks_to_exit(error)) and is_stopping():
             raise
@@ -149,10 +177,10 @@ async def handle_all(
         if not blamed or claim.kind != "process":
             raise
         watch.has_failed_handler = True
-        if in_handler and not watch.is_aborted:
-            record.excuses.discard("outage")  # It has failed before the watchdog gave up its connection.
+        if in_handler:
+            record.excuses.discard("outage")
         if record.failure is None:
-            record.fail(job, error, "lost")  # This stands if the watchdog has to end the examination.
+            record.fail(job, error, "lost")  # This stands if the patrol has to end the examination.
             record.fail(job, error, await _examine(watch, record.one_call, [*raised.faults, error]))
         raise RollbackError from None
 

@@ -64,7 +64,7 @@ class Metrics:
     def value(self, name: str) -> int | None:
         if name != "connected":
             return self._values[name]
-        connected = any(status.reason in (None, "full") for status in self.statuses)
+        connected = any(status.reason in (None, "full", "stuck") for status in self.statuses)
         return int(connected) if self.statuses else None
 
 

@@ -7,7 +7,7 @@ from typing import Literal, get_args
 from .log import log
 
 #: In the order in which they are reported if several apply.
-Reason = Literal["stopped", "database", "broker", "starting", "full"]
+Reason = Literal["stopped", "database", "broker", "starting", "full", "stuck"]
 
 #: The source of the problems that last until the loop has subscribed.
 SUBSCRIPTION = "subscription"

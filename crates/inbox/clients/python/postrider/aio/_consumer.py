@@ -2,9 +2,11 @@
 
 import asyncio
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Coroutine, Sequence
+from contextvars import copy_context
 from datetime import timedelta
 from functools import partial
+from typing import Any
 
 from .._broker.intake import Intake
 from .._broker.partitions import Partitions
@@ -12,9 +14,9 @@ from .._broker.subscription import Queue
 from .._database.adapters import AsyncDatabase
 from .._handling.backoff import Outage
 from .._handling.job import Job
+from .._handling.relief import Relief
 from .._handling.scheduler import Scheduler
 from .._model import Inbox, Limits, OnOutcome, asks_to_exit, is_standard_exit
-from .._telemetry.log import log
 from .._telemetry.status import Status
 from ._processor import Handler, Processor
 
@@ -51,6 +53,7 @@ async def consume(
     outage = Outage(f"cannot consume from {queue}")
     processor = Processor(
         inbox,
+        handler,
         database_url,
         limits,
         database=database,
@@ -60,35 +63,25 @@ async def consume(
     )
     processor._runner.serve_loop(workers)
     with processor._runner.reporter.consuming(status):
-        # The retries go on whether or not the loop is subscribed.
-        retries = {asyncio.create_task(_work_on_retries(processor, handler)) for _ in range(workers)}
+        processor._retries.start(workers)  # They go on whether or not the loop is subscribed.
         try:
             while True:
                 try:
-                    await _work_on_deliveries(processor, handler, source, new_scheduler(), outage)
+                    await _work_on_deliveries(processor, source, new_scheduler(), outage)
                 except Warning:
                     raise
                 except Exception as error:
                     await asyncio.sleep(outage.delay_after(error))
         finally:
-            await processor._cancel(retries)
             await processor.close()
 
 
-async def _work_on_retries(processor: Processor, handler: Handler) -> None:
-    while not processor._runtime.is_stopping():
-        # A handler or a callback can cancel the task in which it runs.
-        (error,) = await asyncio.gather(processor._retries.work(handler), return_exceptions=True)
-        if error is not None and not processor._runtime.is_stopping():
-            log.warning("a retry worker was interrupted, and starts again: %r", error)
-            await asyncio.sleep(1)
-
-
 async def _work_on_deliveries(
-    processor: Processor, handler: Handler, queue: Queue, scheduler: Scheduler, outage: Outage
+    processor: Processor, queue: Queue, scheduler: Scheduler, outage: Outage
 ) -> None:
     """Runs until it is cancelled, through any number of subscriptions."""
     loop = asyncio.get_running_loop()
+    context = copy_context()  # The patrol, which starts replacements, has another.
     has_finished = False
     changed = asyncio.Event()
     tasks: set[asyncio.Task[None]] = set()
@@ -108,9 +101,18 @@ async def _work_on_deliveries(
         tasks.discard(task)
         changed.set()
 
+    def start(coroutine: Coroutine[Any, Any, None]) -> None:
+        tasks.add(task := asyncio.create_task(coroutine, context=context.copy()))
+        task.add_done_callback(on_done)
+
     async def work(jobs: list[Job]) -> None:
+        def replace(unfinished: list[Job]) -> None:
+            tasks.discard(task)
+            start(work(unfinished))
+
+        task, relief = asyncio.current_task(), Relief(replace)
         try:
-            await processor._runner.advance(jobs, handler)
+            await processor._runner.advance(jobs, relief)
         except Warning as warning:
             intake.fatal = warning
         except BaseException as error:
@@ -118,14 +120,14 @@ async def _work_on_deliveries(
             if is_standard_exit(error) or not asks_to_exit(error):
                 raise
         finally:
-            intake.give_back(jobs)
+            if not relief.has_started:
+                intake.give_back(jobs)
 
     try:
         while not intake.fatal:
             taken = intake.take() if len(tasks) < scheduler.workers else math.inf
             if not isinstance(taken, float):
-                tasks.add(task := asyncio.create_task(work(taken) if isinstance(taken, list) else taken()))
-                task.add_done_callback(on_done)
+                start(work(taken) if isinstance(taken, list) else taken())
                 has_finished = False
                 continue
             if has_finished:
@@ -141,7 +143,7 @@ async def _work_on_deliveries(
         intake.fatal = error
         raise
     finally:
-        await processor._cancel(tasks)
+        await processor._cancel(lambda: tasks)
         await processor._abandon(list(scheduler.jobs))
         if intake.subscription:
             await asyncio.to_thread(intake.subscription.close)

@@ -2,20 +2,21 @@
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable, Collection, Coroutine
 from contextlib import suppress
+from contextvars import copy_context
 from datetime import timedelta
-from typing import Any
+from typing import Any, cast
 
 from .._database.adapters import AsyncDatabase, require_database
+from .._deadlines.runtime import Runtime, Work
+from .._deadlines.watch import Watch
 from .._forks import PerProcess
 from .._handling.job import Job
 from .._handling.retries import Retries
 from .._handling.runner import Runner
-from .._model import Inbox, Limits, Message, OnOutcome, Outcome, as_inbox
+from .._model import Inbox, Limits, Message, OnOutcome, Outcome, as_inbox, require_handler
 from .._route import with_original_route
-from .._watchdog.runtime import Runtime, Work
-from .._watchdog.watch import Watch
 from ._database import Pool
 
 #: Writes through its second argument, which is a psycopg connection unless a `Database` supplies another.
@@ -26,16 +27,14 @@ Handler = Callable[[Message, Any], Awaitable[object]]
 class Processor:
     """Handles one message at a time, in call order, on its own connection or in those of `database`.
 
-    A message that fails is stored, and `run_due` retries it for `retry_for`, which defaults to three days.
+    A message that fails is stored, and a task retries it for `retry_for`, which defaults to three days.
     `queue` says whose retries those are, and defaults to the inbox's source.
-
-    Nothing is stored until `run_due` has been called, unless `retry_for` is given. Until then, `process`
-    retries a failed message itself, and raises `RejectedError` for one that cannot be handled.
     """
 
     def __init__(
         self,
         inbox: Inbox | str,
+        handler: Handler,
         database_url: str | None = None,
         limits: Limits | None = None,
         *,
@@ -44,6 +43,7 @@ class Processor:
         retry_for: timedelta | None = None,
         queue: str | None = None,
     ) -> None:
+        require_handler(handler)
         if (database is None) == (database_url is None):
             raise TypeError("pass either database_url or database")
         if database is not None:
@@ -52,39 +52,37 @@ class Processor:
 
         def new_state() -> _State:
             chosen, runtime = database or Pool(database_url or ""), _Tasks()
-            runner = Runner(named, chosen, limits or Limits(), on_outcome, runtime, retry_for, queue)
+            runner = Runner(named, handler, chosen, limits or Limits(), on_outcome, runtime, retry_for, queue)
             return _State(chosen, runtime, runner)
 
         self._state = PerProcess(new_state)
 
-    async def process(self, message: Message, handler: Handler) -> Outcome:
-        """Returns when the message may be acknowledged, or raises `RejectedError`.
+    def start(self) -> None:
+        """Starts the retries in the running event loop, unless they are running. `process` does so too.
+
+        Call it when the program starts, so that retries do not wait for the first message.
+        """
+        if not self._runtime.has_ended():
+            self._retries.start()
+
+    async def process(self, message: Message) -> Outcome:
+        """Returns when the message has been handled or stored, and may be acknowledged.
 
         Waits for as long as the database is unusable, because a requeue would use up a delivery.
         """
         job = Job(with_original_route(message))
+        self.start()
         async with self._state.get().lock:
             try:
-                while True:
-                    await self._in_task(self._runner.advance([job], handler))
+                while not self._runtime.has_ended():
+                    await self._in_task(self._runner.advance([job]))
                     if job.done:
-                        await self._warn_of_stranded()
                         return job.verdict()
                     await asyncio.sleep(job.due - time.monotonic())
             except asyncio.CancelledError:
                 await self._abandon([job])
                 raise
-
-    async def run_due(self, handler: Handler) -> int:
-        """Runs the retries that are due, one after another, and returns their number.
-
-        Call it about once a second. It can run at the same time as `process`. If the database is unusable,
-        it logs a warning and returns, unless it has begun a retry.
-        """
-        count = await self._in_task(self._retries.run_due(handler))
-        if self._retries.database_works:
-            await self._warn_of_stranded()
-        return count
+        raise InterruptedError("the processor was closed")
 
     async def check(self) -> None:
         """Raises unless the database accepts a claim. The trial claim is rolled back."""
@@ -92,14 +90,14 @@ class Processor:
             await self._in_task(self._runner.check())
 
     async def close(self) -> None:
-        """Closes the processor's own connections, which rolls back an open transaction."""
+        """Cancels a running retry, which costs no attempt, and closes the processor's own connections."""
         state = self._state.get()
-        state.runner.calls.watchdog.close()
-        # A driver can turn a cancellation into another wait, or into an error that a heartbeat survives.
-        while tasks := {task for task in state.runtime.background if not task.done()}:
+        state.runtime.ended = True
+        await self._cancel(lambda: cast(list[asyncio.Task[Any]], state.retries.workers()))
+        if tasks := list(state.runtime.background):
             for task in tasks:
                 task.cancel()
-            await asyncio.wait(tasks, timeout=0.5)
+            await asyncio.wait(tasks, timeout=1)  # A stuck handler may ignore its cancellation.
         if isinstance(state.database, Pool):
             await state.database.close()
 
@@ -115,33 +113,33 @@ class Processor:
     def _retries(self) -> Retries:
         return self._state.get().retries
 
-    async def _warn_of_stranded(self) -> None:
-        if not self._runner.startup.has_looked:
-            await self._in_task(self._runner.warn_of_stranded())
-
     async def _in_task[T](self, work: Coroutine[Any, Any, T]) -> T:
         """Runs attempts in a task of their own, so that they can tell the caller's cancellation."""
         task = asyncio.create_task(work)
         try:
             return await asyncio.shield(task)
         except asyncio.CancelledError:
-            await self._cancel({task})
+            await self._cancel(lambda: [task])
             raise
 
-    async def _cancel(self, tasks: set[asyncio.Task[Any]]) -> None:
-        """Cancels the tasks that run attempts, without counting that as a failure, and waits for them."""
-        if all(task.done() for task in tasks):
+    async def _cancel(self, workers: Callable[[], Collection[asyncio.Task[Any]]]) -> None:
+        """Cancels the tasks that run attempts, without counting that as a failure, and waits for them.
+
+        It asks for the tasks repeatedly, because one that ignores its cancellation is replaced in the end.
+        """
+        if all(task.done() for task in workers()):
             return
         self._runtime.cancellations += 1
         try:
-            watchdog, committing = self._runner.calls.watchdog, set()
+            patrol, committing = self._runner.calls.patrol, set()
             try:
-                await watchdog.finish_commits()
-                committing = {watch.caller for watch in watchdog.commits()}
+                await patrol.finish_commits()
+                committing = {watch.caller for watch in patrol.commits()}
             finally:
-                for task in tasks - committing:
+                for task in set(workers()) - committing:
                     task.cancel()
-            await asyncio.gather(*tasks, return_exceptions=True)
+            while tasks := [task for task in workers() if not task.done()]:
+                await asyncio.wait([asyncio.gather(*tasks, return_exceptions=True)], timeout=0.5)
         finally:
             self._runtime.cancellations -= 1
 
@@ -166,11 +164,22 @@ class _Tasks(Runtime):
     def __init__(self) -> None:
         self.background: set[asyncio.Task[None]] = set()
         #: How many callers are cancelling their attempts. `Task.cancelling` cannot tell, because it also
-        #: counts the cancellations by the watchdog and by a handler.
+        #: counts the cancellations by the patrol and by a handler.
         self.cancellations = 0
+        self.ended = False
+        #: Background tasks must not inherit the span or the variables of the call that happens to start them.
+        self.context = copy_context()
 
     def is_stopping(self) -> bool:
         return self.cancellations > 0
+
+    def has_ended(self) -> bool:
+        return self.ended
+
+    async def supervise(self, work: Work) -> BaseException | None:
+        # A handler or a callback can cancel the task in which it runs.
+        (error,) = await asyncio.gather(work(), return_exceptions=True)
+        return error
 
     async def sleep(self, seconds: float) -> None:
         await asyncio.sleep(seconds)
@@ -183,7 +192,7 @@ class _Tasks(Runtime):
         await asyncio.sleep(seconds)
 
     def spawn(self, name: str, work: Work) -> asyncio.Task[None]:
-        task = asyncio.create_task(work(), name=name)
+        task = asyncio.create_task(work(), name=name, context=self.context.copy())
         self.background.add(task)
         task.add_done_callback(self.background.discard)
         return task
@@ -192,7 +201,7 @@ class _Tasks(Runtime):
         return asyncio.current_task()
 
     def interrupt(self, watch: Watch) -> bool:
-        if watch.phase == "commit":  # See `Watchdog.finish_commits`.
+        if watch.phase == "commit":  # See `Patrol.finish_commits`.
             return False
         watch.cancellations += 1
         return bool(watch.caller.cancel())

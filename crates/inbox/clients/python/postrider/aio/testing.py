@@ -14,10 +14,10 @@ from psycopg import AsyncConnection
 from .. import _testing
 from .._database import url as urls
 from .._database.adapters import AsyncTransaction, packages_of
+from .._deadlines.runtime import Runtime
 from .._handling.runner import Runner
-from .._model import Inbox, Limits, Message, Outcome, as_inbox
+from .._model import Inbox, Message, Outcome, as_inbox
 from .._testing import Event
-from .._watchdog.runtime import Runtime
 from ._database import _Borrowed, as_psycopg, fetch_at_once
 from ._processor import Handler
 
@@ -54,8 +54,8 @@ async def deliver(database: Any, inbox: Inbox | str, event: Event | Message, han
             raised.append(error)
             raise
 
-    await Runner(as_inbox(inbox), _Database(database), Limits(), None, Runtime()).advance([job], observed)
-    return _testing.outcome(job, raised)
+    runner = Runner(as_inbox(inbox), observed, _Database(database), _testing.LIMITS, None, Runtime())
+    return _testing.outcome(await runner.try_once(job), raised)
 
 
 async def _fetch(database: Any, query: str) -> Any:

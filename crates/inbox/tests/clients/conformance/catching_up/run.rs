@@ -19,9 +19,11 @@ pub(super) const AGGREGATES: u32 = 20;
 /// The traffic as a share of what the consumer can handle.
 const LOAD: f64 = 0.7;
 const ROUND_TRIP: Duration = Duration::from_millis(100);
-/// How long a consumer may be ready without handling anything. This allows for the deadlines of a statement and of a
-/// heartbeat, and for two more heartbeats.
+/// How long a consumer may be ready without handling anything. This allows for the handler's time limit, and for the
+/// deadline of a statement.
 const LONGEST_READY_STALL: Duration = Duration::from_secs(30);
+/// As with the defaults, this is longer than the deadline.
+const HANDLER_TIMEOUT: Duration = Duration::from_secs(10);
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
 /// The backlog has a level if it stays there for this many samples.
 const STEADY_SAMPLES: u32 = 5;
@@ -226,7 +228,8 @@ fn sessions_of_process(subject: Subject) -> u32 {
 }
 
 async fn launch(subject: Subject, env: &TestEnv, delay: &Delay) -> Result<Consumer> {
-    subject.start_at(env, delay.port(), |it| it.statement_timeout = Some(SHORT_TIMEOUT)).await
+    let limits = (Some(SHORT_TIMEOUT), Some(HANDLER_TIMEOUT));
+    subject.start_at(env, delay.port(), |it| (it.statement_timeout, it.handler_timeout) = limits).await
 }
 
 /// Returns the messages per second with which the consumer handles a backlog.

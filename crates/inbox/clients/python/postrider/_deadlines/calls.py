@@ -2,21 +2,18 @@
 
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
-from functools import partial
 from typing import Any
 
 from .._database import errors, sql
 from .._database.adapters import AsyncDatabase
-from .._database.proof import QUESTION, UnknownOutcomeError
+from .._database.proof import UnknownOutcomeError
 from .._model import Limits
 from .._telemetry.status import Status
-from .heartbeats import Heartbeats
-from .patrol import Watchdog
+from .patrol import Patrol
 from .runtime import Runtime
 from .watch import CrowdedError, Watch
 
-#: The seconds for which a worker waits for a message that another transaction holds. A heartbeat has to fit
-#: into this time, because it finds a frozen process only while that blocks this one.
+#: The seconds for which a worker waits for a message that another transaction holds.
 LOCK_WAIT = 3
 
 
@@ -25,23 +22,27 @@ class Calls:
         self, database: AsyncDatabase, limits: Limits, runtime: Runtime, status: Callable[[], Status]
     ) -> None:
         self.limits = limits
-        self.watchdog = Watchdog(database, limits, runtime, status, self._send_heartbeats)
-        self.heartbeats = Heartbeats(self.watchdog, partial(self.call, is_heartbeat=True), runtime)
+        self.patrol = Patrol(database, limits, runtime, status)
         self._idle_timeout = runtime.idle_timeout
 
     @asynccontextmanager
-    async def transaction(self, is_heartbeat: bool = False) -> AsyncIterator[Watch]:
+    async def transaction(self) -> AsyncIterator[Watch]:
         """If the block has fetched a ticket, this returns only when the server has confirmed the commit."""
-        async with self.watchdog.transaction(is_heartbeat) as watch:
+        async with self.patrol.transaction() as watch:
             yield watch
         if watch.proof.ticket:
-            watch.proof.accept(await self._ask_about(watch.proof.ticket))
+            try:
+                answer = await self.patrol.ask_about(watch.proof.ticket)
+            except CrowdedError:
+                raise
+            except Exception as error:
+                raise UnknownOutcomeError(errors.explain(error)) from None
+            watch.proof.accept(answer)
 
     async def call(
         self,
         statement: sql.Statement,
         *alternatives: sql.Statement,
-        is_heartbeat: bool = False,
         is_impatient: bool = False,
         needs_proof: bool = False,
     ) -> Any:
@@ -52,8 +53,8 @@ class Calls:
         """
         lock_timeout = LOCK_WAIT if is_impatient else 0
         try:
-            async with self.transaction(is_heartbeat) as watch:
-                setup = sql.setup(self.limits, watch.number, True, self._idle_timeout, lock_timeout)
+            async with self.transaction() as watch:
+                setup = sql.call_setup(self.limits, self._idle_timeout, lock_timeout, needs_proof)
                 if not needs_proof:
                     return await watch.fetch(*statement, setup)
                 value = await watch.fetch_with_ticket(*statement, setup)
@@ -63,16 +64,3 @@ class Calls:
             if not (alternatives and errors.is_unrepresentable(error)):
                 raise
         return await self.call(*alternatives, is_impatient=is_impatient, needs_proof=needs_proof)
-
-    async def _ask_about(self, ticket: str) -> object:
-        """Sends no setup, which could fail in the transaction of a test. The question takes no lock."""
-        try:
-            async with self.watchdog.transaction() as watch:
-                return await watch.fetch(QUESTION, [ticket])
-        except CrowdedError:
-            raise
-        except Exception as error:
-            raise UnknownOutcomeError(errors.explain(error)) from None
-
-    async def _send_heartbeats(self) -> None:
-        await self.heartbeats.run()

@@ -24,6 +24,15 @@ class Runtime:
     def is_stopping(self) -> bool:
         return False
 
+    def has_ended(self) -> bool:
+        """Whether the processor is stopping for good. The cancellation of one call stops it only briefly."""
+        return self.is_stopping()
+
+    async def supervise(self, work: Work) -> BaseException | None:
+        """Runs one turn of a retry worker, and returns the error that has interrupted it."""
+        await work()
+        return None
+
     async def sleep(self, seconds: float) -> None:
         """May return early at a shutdown."""
 
