@@ -76,12 +76,12 @@ postrider_inbox_deferred_oldest:
         usage: GAUGE
         description: Time since the oldest deferred message was stored.
 
-# The libraries hold an advisory lock of this class in each transaction of a handler.
+# A transaction holds this lock from its claim until it ends.
 postrider_inbox_longest:
   query: |
     select greatest(extract(epoch from now() - min(a.xact_start)), 0)::float8 as attempt_seconds
       from pg_locks l join pg_stat_activity a using (pid)
-     where l.locktype = 'advisory' and l.classid = 1886352244 and l.objsubid = 2 and a.datname = current_database()
+     where l.relation = to_regclass('postrider.inbox') and l.mode = 'RowExclusiveLock' and a.datname = current_database()
   metrics:
     - attempt_seconds:
         usage: GAUGE
