@@ -6,7 +6,7 @@ from contextlib import contextmanager
 from functools import lru_cache
 from threading import get_ident
 from typing import Any, ClassVar, NoReturn, cast
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, WeakSet
 
 from sqlalchemy import Connection, Engine, TextClause, event, text
 from sqlalchemy import Transaction as ConnectionTransaction
@@ -28,6 +28,8 @@ _JOIN: dict[str, Any] = {"join_transaction_mode": "create_savepoint"}
 _owners: WeakKeyDictionary[object, int] = WeakKeyDictionary()
 #: The pools of a parent process. An asyncpg connection that is collected would end the parent's session.
 _inherited: list[object] = []
+#: The connections whose `after_commit` listeners are running. Nothing would commit what those write.
+_committed: WeakSet[Connection] = WeakSet()
 
 
 class Transaction:
@@ -47,6 +49,8 @@ class Transaction:
         if not isinstance(source, Connection):
             expected = "an SQLAlchemy Session, scoped_session or Connection (use postrider.aio with asyncio)"
             raise unexpected(expected, source)
+        if source in _committed:
+            raise RuntimeError("the transaction has ended: write in the handler, and not in after_commit")
         self._connection = source
         self._sessions = sessions
         #: The sessions that wait for the commit. Only a `Database` knows when that happens.
@@ -312,9 +316,13 @@ def _confirm_commit(connection: Connection) -> None:
     current.confirm_commit(ask_in_transaction, ask_in_transaction)
 
 
-def _after_commit(_: Connection, sessions: list[_LentSession]) -> None:
-    for session in sessions:
-        session.after_commit()
+def _after_commit(connection: Connection, sessions: list[_LentSession]) -> None:
+    _committed.add(connection)
+    try:
+        for session in sessions:
+            session.after_commit()
+    finally:
+        _committed.discard(connection)
 
 
 def _require_active(transaction: SessionTransaction | ConnectionTransaction | None) -> None:

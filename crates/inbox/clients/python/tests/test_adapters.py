@@ -125,6 +125,26 @@ class Hooks(unittest.TestCase):
         self.assertIn("the handler failed", fail(Manual("c", limits=ONCE, database=database), failing))
         self.assertEqual(len(seen), 4)
 
+    def test_emit_in_a_hook_is_refused(self) -> None:
+        def emit(target: object) -> None:
+            postrider.emit(target, "order", 1, "placed", {})
+
+        engine = create_engine(ENGINE_URL)
+        self.addCleanup(engine.dispose)
+        self.addCleanup(connections.close_all)
+        cases: list[tuple[postrider.Database, postrider.Handler, str]] = [
+            (postrider.django.Database(), lambda _, it: it.on_commit(partial(emit, it)), "must commit with"),
+            (
+                postrider.sqlalchemy.Database(engine),
+                lambda _, it: event.listen(it, "after_commit", emit),
+                "has ended",
+            ),
+        ]
+        for database, handler, refusal in cases:
+            with self.assertLogs("postrider", "ERROR") as logs:
+                self.assertEqual(Manual("c", database=database).process(message(), handler), "process")
+            self.assertIn(refusal, logs.output[0])
+
     def test_django(self) -> None:
         self.addCleanup(connections.close_all)
         self.check(postrider.django.Database(), lambda _, hook: transaction.on_commit(hook))
