@@ -5,7 +5,7 @@ import java.util.concurrent.Executor;
 import java.util.concurrent.Executors;
 import java.util.concurrent.TimeUnit;
 
-/** Daemon threads for timers, and for closing connections. A task that blocks holds up no other, and idle threads end. */
+/** Daemon threads for timers and cleanups. A task that blocks holds up no other, and idle threads end. */
 final class Background {
     static final Executor THREADS = Executors.newCachedThreadPool(task -> {
         var thread = new Thread(task, "postrider-background");

@@ -142,7 +142,8 @@ final class Intake {
                 return;
             }
             if (handover.mustResign(jobs::holds, () -> queues.countConsumers(current.connection()),
-                    () -> queues.countsAllConsumers(current.connection())) && isSubscribing.compareAndSet(false, true)) {
+                    () -> queues.countsAllConsumers(current.connection()))
+                    && isSubscribing.compareAndSet(false, true)) {
                 current.flush();
                 current.end(LEFT);
                 // Until its connection is closed, the loop would count itself as another consumer.

@@ -6,8 +6,8 @@ import java.util.concurrent.ExecutionException;
 import java.util.function.BooleanSupplier;
 
 /**
- * The threads that the library starts for its handlers. On them, an interrupt that stops the loop can be told from one that
- * a handler has caused. On a thread of the application, every interrupt is a request to stop.
+ * The threads that the library starts for its handlers. On them, an interrupt that stops the loop can be told from one
+ * that a handler has caused. On a thread of the application, every interrupt is a request to stop.
  */
 final class Workers {
     private static final ThreadLocal<BooleanSupplier> SHUTDOWN = new ThreadLocal<>();

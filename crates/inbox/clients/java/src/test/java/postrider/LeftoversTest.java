@@ -19,6 +19,7 @@ import org.junit.jupiter.api.Timeout;
 import org.junit.jupiter.params.ParameterizedTest;
 import org.junit.jupiter.params.provider.FieldSource;
 import org.postgresql.PGConnection;
+import org.postgresql.copy.CopyIn;
 import org.postgresql.copy.CopyManager;
 import org.postgresql.copy.CopyOperation;
 import org.springframework.transaction.support.TransactionSynchronizationManager;
@@ -53,7 +54,13 @@ class LeftoversTest {
                 assertTrue(subject.fateAfter(start).contains("the handler has left a COPY open"));
                 assertEquals(2, leftovers.size());
                 assertEquals("committed", subject.fateAfter((message, database) -> {
-                    leftovers.forEach(copy -> assertThrows(SQLException.class, copy::cancelCopy));
+                    for (var copy : leftovers) {
+                        if (copy instanceof CopyIn in) {
+                            assertThrows(SQLException.class, in::endCopy);
+                        } else {
+                            copy.cancelCopy(); // The request goes to the session that has ended.
+                        }
+                    }
                     var copies = prepareCopy(database);
                     copies.copyIn(COPY_IN, new StringReader("1\n"));
                     copies.copyOut("copy imported to stdout", Writer.nullWriter());

@@ -4,6 +4,7 @@ import static org.junit.jupiter.api.Assertions.assertDoesNotThrow;
 import static org.junit.jupiter.api.Assertions.assertEquals;
 import static org.junit.jupiter.api.Assertions.assertFalse;
 import static org.junit.jupiter.api.Assertions.assertThrows;
+import static org.junit.jupiter.api.Assertions.assertTrue;
 
 import com.zaxxer.hikari.HikariDataSource;
 import io.agroal.api.AgroalDataSource;
@@ -18,7 +19,7 @@ import java.time.Duration;
 import java.util.ArrayList;
 import java.util.List;
 import java.util.Objects;
-import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.atomic.AtomicBoolean;
 import java.util.concurrent.atomic.AtomicInteger;
 import javax.sql.DataSource;
 import org.apache.commons.dbcp2.BasicDataSource;
@@ -126,18 +127,18 @@ class PoolsTest {
         open(name, proxy.source);
         for (var transactions : List.of(new Pool(pool), Subject.spring(pool))) {
             try (var processor = processor(transactions).handlerTimeout(Duration.ofMillis(500))) {
-                var isWhole = new CompletableFuture<Void>();
-                assertEquals(Verdict.IN_PROGRESS, processor.process(Subject.message(), (message, database) ->
-                        isWhole.completeAsync(this::assertWholePoolIsAvailableNow, Background.THREADS).join()));
-                isWhole.get();
+                var wasWhole = new AtomicBoolean();
+                assertEquals(Verdict.IN_PROGRESS, processor.process(Subject.message(), (message, database) -> {
+                    assertThrows(InterruptedException.class, () -> Thread.sleep(60_000));
+                    Subject.await(database::isClosed);
+                    Thread.sleep(1000); // Agroal opens no connection for a caller that is already waiting.
+                    assertWholePoolIsAvailable();
+                    wasWhole.set(true);
+                }));
+                assertTrue(wasWhole.get());
                 assertWholePoolIsAvailable();
             }
         }
-    }
-
-    private Void assertWholePoolIsAvailableNow() {
-        assertDoesNotThrow(this::assertWholePoolIsAvailable);
-        return null;
     }
 
     /** Each time, the connection goes silent before the library's last statement, together with the idle ones. */
