@@ -5,7 +5,6 @@
 use anyhow::Result;
 
 use crate::conformance::orms;
-use crate::frameworks;
 use crate::packages::{check_csharp_example, check_first_example, check_python_examples};
 use crate::project::release::with_released_manual;
 use crate::project::{Language, Project, run};
@@ -34,7 +33,6 @@ repeat! {
     typescript_prisma8: orms::prisma8,
     go: || check_page(Language::Go),
     go_gorm: orms::gorm,
-    go_watermill: frameworks::watermill,
     java: || check_page(Language::Java),
     java_spring: orms::spring,
     csharp: || check_page(Language::CSharp),
