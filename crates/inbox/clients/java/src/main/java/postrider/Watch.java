@@ -39,6 +39,9 @@ final class Watch {
     private boolean awaitsCopy;
     /** The worker's interrupt flag was set by this class, and not by the application. */
     private boolean hasInterrupted;
+    /** Guards {@link #hasReturned}. No pool expects two threads to close a connection at the same time. */
+    private final Object closing = new Object();
+    private boolean hasReturned;
 
     Watch(Options options, Runnable onAnswer) {
         this.options = options;
@@ -120,6 +123,9 @@ final class Watch {
             }
         }
         watched.abort(); // The pool must not get the connection back before it is closed.
+        synchronized (closing) {
+            hasReturned = true;
+        }
         return false;
     }
 
@@ -159,7 +165,7 @@ final class Watch {
             timeout = options.timeout();
             timeout.setStackTrace(worker.getStackTrace()); // This shows where the handler hangs.
             isAborted = true;
-            Background.THREADS.execute(watched::discard);
+            Background.THREADS.execute(this::discardConnection);
             onTimeout.run();
             interruptWorker();
         }
@@ -183,6 +189,15 @@ final class Watch {
     /** Lets the worker close the socket of the connection that it has attached. */
     void closeSocket() {
         watched.closeSocket();
+    }
+
+    private void discardConnection() {
+        watched.abort();
+        synchronized (closing) {
+            if (!hasReturned) {
+                watched.giveBack();
+            }
+        }
     }
 
     private boolean isLate() {

@@ -52,9 +52,8 @@ record WatchedConnection(Connection handle, BaseConnection driver) {
         }
     }
 
-    /** Like {@link #abort}, for a worker that may never return. It also gives the pool its place back. */
-    void discard() {
-        abort();
+    /** Gives the pool its place back after {@link #abort}, for a worker that may never return. */
+    void giveBack() {
         try {
             handle.close();
         } catch (SQLException | RuntimeException error) {
