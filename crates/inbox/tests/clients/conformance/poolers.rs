@@ -118,7 +118,7 @@ impl Case {
         tokio::try_join!(beside_a_neighbour(consume), cluster.behind_pgpool(consume)).map(drop)
     }
 
-    /// Takes a consumer through batches, a heartbeat, and the failure and retry of a message.
+    /// Takes a consumer through batches, a slow handler, and the failure and retry of a message.
     async fn consume(self, env: &TestEnv, port: u16) -> Result<()> {
         env.execute(neighbour::SCHEMA).await?;
         env.execute("select setval('flaky_calls', 1)").await?;

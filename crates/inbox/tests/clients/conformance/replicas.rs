@@ -141,7 +141,7 @@ impl Service {
         }
         self.wait_progress().await?;
         for replica in &self.replicas {
-            // Deliveries and retries have their own workers. Heartbeats and short calls can add a session each.
+            // Deliveries and retries have their own workers. A subscription and a short call can add a session each.
             let sessions = replica.database.connections().await?;
             ensure!(sessions <= 2 * WORKERS + 2, "a replica has {sessions} database sessions");
             let connections = replica.broker.connections().await?;

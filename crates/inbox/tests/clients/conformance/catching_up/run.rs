@@ -222,7 +222,7 @@ fn shares_pool(subject: Subject) -> bool {
     matches!(subject.mode.variant, Variant::Adapter(adapter) if adapter.has_pool())
 }
 
-/// The manual allows two connections for each worker, and one for heartbeats.
+/// The manual allows two connections for each worker. The question about a late commit can add one.
 fn sessions_of_process(subject: Subject) -> u32 {
     2 * WORKERS + 1 + u32::from(shares_pool(subject))
 }
