@@ -77,7 +77,7 @@ impl RustDriver {
 
     /// Starts a driver that uses an sqlx pool of the size that the manual advises. Its handler does not misbehave.
     pub(crate) fn start_sqlx(driver: DriverSettings) -> Self {
-        let size = u32::try_from(2 * driver.workers + 1).expect("there are few workers");
+        let size = u32::try_from(2 * driver.workers).expect("there are few workers");
         let pool = PgPoolOptions::new()
             .max_connections(size)
             .connect_lazy(&driver.database_url)
