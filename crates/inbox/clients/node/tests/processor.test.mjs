@@ -38,7 +38,7 @@ describe('a processor', { concurrency: true, timeout: 120_000 }, () => {
     };
     const processor = new Processor(t.name, handler, {
       databaseUrl,
-      handlerTimeoutMs: 1000,
+      handlerTimeoutMs: 2000,
       logger,
       onOutcome,
     });

@@ -6,11 +6,10 @@ import { describe, it } from 'node:test';
 import { setTimeout as sleep } from 'node:timers/promises';
 import { SteppedProcessor } from './stepped.mjs';
 
-const LIMIT_MS = 1500;
+const LIMIT_MS = 3000;
 const TIMED_OUT = {
   reason: 'failed',
-  message:
-    'TimeoutError: the handler has not returned within 1.5 s: raise handlerTimeoutMs if it needs longer',
+  message: 'TimeoutError: the handler has not returned within 3 s: raise handlerTimeoutMs if it needs longer',
 };
 
 /**

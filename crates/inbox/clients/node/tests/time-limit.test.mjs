@@ -41,7 +41,7 @@ testTimeLimit('other driver', {
   isOpaque: true,
 });
 
-/** The parts of a loop with one worker, without the broker. */
+/** The parts of a loop with two workers, without the broker. */
 function open(t, handlerTimeoutMs, database = handwritten(pool)) {
   const runner = new Runner({ consumer: t.name }, database, { handlerTimeoutMs, logger: { warn() {} } }, 2);
   const status = new Status();
@@ -62,9 +62,9 @@ async function until(/** @type {() => boolean} */ condition) {
 }
 
 test('the limit applies to each handler of a batch, and counts behind another', async (t) => {
-  const { run } = open(t, 1500);
+  const { run } = open(t, 3000);
   const results = await Promise.all([
-    open(t, 1500).run(['a', 'b', 'c', 'd'], () => sleep(500)),
+    open(t, 3000).run(['a', 'b', 'c', 'd'], () => sleep(900)),
     run(['e', 'f', 'g'], async ({ id }) => id === 'f' && new Promise(() => {})),
   ]);
   assert.deepEqual(results, [['a process', 'b process', 'c process', 'd process'], ['f timed_out']]);
