@@ -259,6 +259,35 @@ if not exists (select from pg_class where relnamespace = to_regnamespace('postri
     comment on table postrider.inbox_renamed is 'Internal: the earlier names of a consumer''s queues. See inbox_rename_queue.';
 end if;
 
+-- pg_dump has to read every table. A role that may read the internal table inbox_usage takes backups, so it gets the
+-- same privilege on the tables that later releases have added. Add each new table of the inbox to both lists.
+if exists (select from pg_class model, aclexplode(model.relacl) reader,
+        unnest('{inbox_pruning, inbox_turn, inbox_partitioned, inbox_renamed, inbox_serial}'::name[]) added (name)
+    where model.relnamespace = to_regnamespace('postrider') and model.relname = 'inbox_usage'
+    and reader.privilege_type = 'SELECT' and reader.grantee <> model.relowner and pg_has_role(model.relowner, 'usage')
+    and not exists (select from pg_class c left join aclexplode(c.relacl) a on true
+        where c.relnamespace = model.relnamespace and c.relname = added.name
+        and (a.grantee = reader.grantee and a.privilege_type = 'SELECT' or not pg_has_role(c.relowner, 'usage')))) then
+    step := 'read privileges on the tables that were added to postrider.inbox';
+    do $$
+    declare
+        statement text;
+    begin
+        for statement in
+            select format('grant select on postrider.%I to %s', c.relname,
+                case reader.grantee when 0 then 'public' else reader.grantee::regrole::text end)
+            from pg_class model, aclexplode(model.relacl) reader, pg_class c
+            where model.oid = 'postrider.inbox_usage'::regclass
+            and reader.privilege_type = 'SELECT' and reader.grantee <> model.relowner
+            and c.relnamespace = model.relnamespace and pg_has_role(c.relowner, 'usage')
+            and c.relname = any ('{inbox_pruning, inbox_turn, inbox_partitioned, inbox_renamed, inbox_serial}'::name[])
+        loop
+            execute statement;
+        end loop;
+    end
+    $$;
+end if;
+
 create or replace function postrider.inbox_limits(consumer text, out messages bigint, out bytes bigint)
 language sql stable security definer set search_path = pg_catalog, pg_temp as $$
     select coalesce(min(l.messages), 1000000), coalesce(min(l.bytes), 4294967296)

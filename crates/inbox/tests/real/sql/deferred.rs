@@ -48,6 +48,29 @@ async fn pauses_grow_to_minutes_and_end_with_retry_for() -> Result<()> {
 }
 
 #[tokio::test]
+async fn a_role_for_backups_can_read_the_tables_that_an_upgrade_adds() -> Result<()> {
+    const ADDED: &str = "select string_agg(tablename, ', ') from pg_tables
+        where schemaname = 'postrider' and tablename <> all ('{inbox, inbox_sequence, inbox_window,
+            inbox_suspect, inbox_deferred, inbox_discarded_seq, inbox_limit, inbox_usage}')";
+    let (db, sql) = database("backups").await?;
+    let (backup, operator, added) = (db.scope.named("b"), db.scope.named("o"), text(&sql, ADDED).await?);
+    let before = format!(
+        "drop table {added} cascade; create role {backup}; create role {operator};
+         grant select on all tables in schema postrider to {backup};
+         grant select on inbox_deferred, inbox_discarded_seq to {operator}"
+    );
+    text(&sql, &before).await?;
+    text(&sql, INBOX_SQL).await?;
+    let readable = format!(
+        "select bool_and(has_table_privilege('{backup}', 'postrider.' || tablename, 'select')) || ' ' ||
+            count(*) filter (where has_table_privilege('{operator}', 'postrider.' || tablename, 'select'))
+         from pg_tables where schemaname = 'postrider'"
+    );
+    assert_eq!(text(&sql, &readable).await?, "true 2");
+    Ok(())
+}
+
+#[tokio::test]
 async fn an_attempt_that_crashes_the_server_is_counted() -> Result<()> {
     let mut options = PostgresOptions { fsync: false, ..PostgresOptions::default() };
     // Nothing but a commit writes the WAL before the crash.
