@@ -1487,11 +1487,13 @@ begin
         perform postrider.inbox_leave_line(message);
     end if;
     -- Callers poll once a second, so failures that are short share one pause. An outage can make an attempt last for hours.
+    -- Attempts that have waited for each other's lock overlap, so their durations must not add up.
     if reason is not null and current_setting('postrider.serial', true) = 'on' then
         insert into postrider.inbox_turn values (message.consumer, message.queue, -1, '-infinity') on conflict do nothing;
         update postrider.inbox_turn t
-            set not_before = least(clock_timestamp() + interval '3 minutes',
-                greatest(t.not_before, message.taken_at - interval '1 second') + 2 * (clock_timestamp() - message.taken_at))
+            set not_before = greatest(t.not_before, least(
+                clock_timestamp() + least(clock_timestamp() - message.taken_at, interval '3 minutes'),
+                greatest(t.not_before, message.taken_at - interval '1 second') + 2 * (clock_timestamp() - message.taken_at)))
             where t.consumer = message.consumer and t.queue = message.queue and t.priority = -1;
     end if;
     -- All other handlers have waited for this attempt. They get time to catch up before the next message runs alone.

@@ -62,6 +62,24 @@ async fn failed_retries_pause_for_as_long_as_they_have_taken() -> Result<()> {
 }
 
 #[tokio::test]
+async fn the_pauses_of_overlapping_retries_do_not_add_up() -> Result<()> {
+    let (_db, sql) = database("overlap").await?;
+    text(&sql, &[&defer("a", "failed"), &defer("b", "failed"), HASTEN].concat()).await?;
+    // Two replicas have taken their messages at once, so the second attempt has included the first.
+    assert_eq!(text(&sql, &format!("set postrider.serial = on; {TAKE} {TAKE}")).await?, "a b");
+    for (id, seconds) in [("a", 20), ("b", 40)] {
+        let fail = format!(
+            "update inbox_deferred set taken_at = now() - interval '{seconds} s' where message_id = '{id}';
+             select inbox_settle(number, takes, '1 day', 'failed') from inbox_deferred where message_id = '{id}'"
+        );
+        assert_eq!(text(&sql, &fail).await?, "retrying");
+    }
+    let pause = "select not_before - now() between '30 s' and '45 s' from inbox_turn where priority = -1";
+    assert_eq!(text(&sql, pause).await?, "t");
+    Ok(())
+}
+
+#[tokio::test]
 async fn an_outdated_snapshot_is_a_serialization_failure() -> Result<()> {
     const BEGIN: &str = "begin isolation level repeatable read; select null;";
     let (db, sql) = database("snapshots").await?;
