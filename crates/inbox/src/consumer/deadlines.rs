@@ -7,9 +7,10 @@
 //! | `judge` | Decides what happens to a wait that has reached the deadline, and when a loop gives up its subscription. It performs no I/O. |
 //! | `watch` | Measures each wait, and carries out the verdict. |
 //! | `loan` | Begins each transaction with local timeouts, so that the server releases the locks of a frozen process or a lost host. |
-//! | `ticket` | Asks the server whether a transaction is still in progress. |
+//! | `ticket` | Asks the server whether a transaction is still in progress, and whether the server has restarted. |
 //!
-//! A handler is limited only by `handle_limit`. A commit that waits for a synchronous standby is never cancelled. It
+//! A handler is ended only by `handle_limit`, or by a restart or a failover of the server.
+//! A commit that waits for a synchronous standby is never cancelled. It
 //! would become visible, and a message would be acknowledged whose effect a failover can still lose. It is not abandoned
 //! either, because the server would keep its session.
 //!

@@ -22,6 +22,8 @@ const (
 	rulingUnready ruling = "unready"
 	rulingAbort   ruling = "abort"   // This also makes the loop unready.
 	rulingDiscard ruling = "discard" // This only ends the wait.
+
+	rulingDisconnect ruling = "disconnect" // This only closes the socket, so the handler's time limit still applies.
 )
 
 // evidence is what is known about a transaction.
@@ -29,13 +31,15 @@ type evidence struct {
 	phase    phase
 	late     bool // The wait has lasted for the whole deadline.
 	answered bool // The database has recently answered other transactions of the loop.
-	ended    bool // The server has said that the transaction is over.
+	ended    bool // The server has said that the transaction is over. For a handler, only a restart or a failover counts.
 }
 
 // judge aborts a commit only if no answer will come. One that waits for a synchronous standby would keep its session,
 // and each further attempt would open another.
 func judge(e evidence) ruling {
 	switch {
+	case e.phase == phaseHandler && e.ended:
+		return rulingDisconnect
 	case !e.late, e.phase == phaseHandler:
 		return rulingWait
 	case e.phase == phaseStarting && e.answered:

@@ -16,6 +16,7 @@ type retries[T any] struct {
 
 // poll runs the retries that are due on workers of their own. It returns when ctx has ended and all are idle.
 func (r *retries[T]) poll(ctx context.Context, handler HandlerOf[T]) {
+	r.supervisor.asksAboutHandlers.Store(true)
 	var workers sync.WaitGroup
 	defer workers.Wait()
 	busy, settled := make(chan struct{}, r.config.Workers), make(chan struct{}, 1)

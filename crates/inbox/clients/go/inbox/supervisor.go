@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"sync"
+	"sync/atomic"
 	"time"
 )
 
@@ -15,7 +16,7 @@ const (
 	grace = 5 * time.Second
 	// How long the supervisor remembers a problem without a transaction. No pause in an outage is as long.
 	idleLimit = 7 * time.Second
-	// The pause between two questions about the commits that are late.
+	// The pause between two questions about a late commit or a slow handler.
 	questionPause = 2 * time.Second
 )
 
@@ -33,12 +34,14 @@ type supervisor struct {
 	*calls
 	problems   *problems
 	stuckCalls stuckCalls
+	// This is false for a single attempt, which may be running on the only connection of a test.
+	asksAboutHandlers atomic.Bool
 
 	mutex      sync.Mutex
 	open       map[*watch]bool
 	owners     map[any]*watch // Which transaction uses each session.
 	patrolling bool
-	asking     bool          // The server is being asked about the commits that are late.
+	asking     bool          // The server is being asked about late commits and slow handlers.
 	sweeping   chan struct{} // Closed at the end of the sweep, and nil if there is none.
 	overdue    chan struct{} // Closed while a shutdown should not wait for the transactions.
 
@@ -165,15 +168,15 @@ func (s *supervisor) examineAll() (more bool) {
 	s.mutex.Lock()
 	defer s.mutex.Unlock()
 	s.now, s.idleFor = s.now+tick, s.idleFor+tick
-	var lateCommits []*watch
+	var doubtful []*watch
 	for t := range s.open {
-		if s.examine(t) == rulingUnready && t.Context.Err() == nil {
-			lateCommits = append(lateCommits, t)
+		if (s.examine(t) == rulingUnready || s.isSlowHandler(t)) && t.Context.Err() == nil {
+			doubtful = append(doubtful, t)
 		}
 	}
-	if len(lateCommits) > 0 && !s.asking {
+	if len(doubtful) > 0 && !s.asking {
 		s.asking = true
-		go s.askAbout(lateCommits)
+		go s.askAbout(doubtful)
 	}
 	s.clearIfRecovered()
 	s.updateOverdue()
@@ -185,13 +188,24 @@ func (s *supervisor) examineAll() (more bool) {
 	return s.patrolling
 }
 
-// askAbout finds the commits whose answer was lost. The others are still in progress on the server.
-func (s *supervisor) askAbout(commits []*watch) {
-	for _, t := range commits {
+// askAbout tells a wait for a standby or a slow handler from a connection or a server that has gone silent.
+func (s *supervisor) askAbout(doubtful []*watch) {
+	for _, t := range doubtful {
 		var ticket string
-		t.update(func() { ticket = t.ticket })
+		var isCommit, isHandler bool
+		t.update(func() {
+			ticket, isCommit, isHandler = t.ticket, t.phase == phaseCommit && t.inTrouble, s.isSlowHandler(t)
+		})
+		if !isCommit && !isHandler {
+			continue
+		}
 		answer, err := s.fetch(untraced(t.Context), questionSQL, ticket)
-		t.update(func() { t.hasEnded = err == nil && answer != "in progress" && t.ticket == ticket })
+		t.update(func() {
+			t.hasEnded = err == nil && t.ticket == ticket && (answer == "unknown" || (isCommit && answer != "in progress"))
+			if isHandler && err != nil && s.now-s.answeredAt > s.deadline() { // Connecting has a time limit of its own.
+				s.report(t, errNoAnswer.Error())
+			}
+		})
 	}
 	time.Sleep(questionPause)
 	s.mutex.Lock()
@@ -200,6 +214,12 @@ func (s *supervisor) askAbout(commits []*watch) {
 }
 
 // The caller of the methods below holds the mutex.
+
+// isSlowHandler reports whether to ask the server about a handler. That is no reason to wait for a pool.
+func (s *supervisor) isSlowHandler(t *watch) bool {
+	return t.phase == phaseHandler && s.now-t.since > questionPause && s.asksAboutHandlers.Load() &&
+		s.open[t] && len(s.open) < 2*s.config.Workers
+}
 
 func (s *supervisor) examine(t *watch) ruling {
 	limit := s.deadline()
@@ -215,6 +235,9 @@ func (s *supervisor) examine(t *watch) ruling {
 	decision := judge(e)
 	switch {
 	case t.isSweep:
+	case decision == rulingDisconnect && t.socket != nil:
+		t.inTrouble = false
+		_ = t.socket.Close()
 	case decision == rulingAbort && e.phase == phaseAborted:
 		s.report(t, "the wait for the database cannot be ended: pass the context to each statement, and use a driver that obeys it")
 	case decision == rulingUnready:

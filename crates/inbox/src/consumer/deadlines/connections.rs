@@ -28,7 +28,7 @@ pub(crate) struct Connections {
     pub(super) handle_limit: Duration,
     /// Held during a question about a ticket, so that all questions together need one connection.
     pub(super) questions: tokio::sync::Mutex<()>,
-    workers: usize,
+    pub(super) workers: usize,
     state: Mutex<State>,
 }
 

@@ -3,6 +3,8 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, PoisonError};
 
+use tokio::select;
+
 use super::connections::Connections;
 use super::judge::Phase;
 use super::watch::Watch;
@@ -127,7 +129,19 @@ impl<'a> Transaction<'a> {
 
     /// Calls the handler. The caller limits its time.
     pub(crate) async fn handle(&mut self, event: &Event) -> Result<(), HandleError> {
-        self.raw.handle(event).await?;
+        let (usage, ticket) = (self.usage, self.usage.ticket());
+        let restart = async {
+            usage.connections.wait_until_restarted(ticket.as_deref()?).await;
+            Some(())
+        };
+        select! {
+            biased;
+            result = self.raw.handle(event) => result?,
+            Some(()) = restart => {
+                usage.watch.abort();
+                return Err(HandleError::transient("the database server has restarted or failed over"));
+            }
+        }
         if self.raw.is_given_up() { Err(HandleError::transient(GIVEN_UP)) } else { Ok(()) }
     }
 

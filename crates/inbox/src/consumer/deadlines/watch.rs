@@ -56,6 +56,19 @@ impl Waits {
         }
     }
 
+    /// Returns the number of transactions that have a working connection.
+    pub(super) fn under_way(&self) -> usize {
+        self.state().under_way
+    }
+
+    /// Connecting has a time limit of its own, so a question can fail without reaching the deadline.
+    pub(super) fn report_if_silent(&self) {
+        let answered_at = self.state().answered_at;
+        if answered_at.is_some_and(|time| time.elapsed() > self.deadline) {
+            self.report(Unanswered(self.deadline).to_string());
+        }
+    }
+
     fn report(&self, detail: String) {
         let mut state = self.state();
         state.is_reported = true;
@@ -116,6 +129,11 @@ impl Watch<'_> {
         }
     }
 
+    /// Gives the connection up, so that every later wait fails at once.
+    pub(super) fn abort(&self) {
+        self.is_aborted.store(true, Relaxed);
+    }
+
     pub(crate) fn is_aborted(&self) -> bool {
         self.is_aborted.load(Relaxed)
     }
@@ -130,7 +148,7 @@ impl Watch<'_> {
             select! {
                 biased;
                 result = answer => return result,
-                () = self.expire(phase, ended) => self.is_aborted.store(true, Relaxed),
+                () = self.expire(phase, ended) => self.abort(),
             }
         }
         Err(Unanswered(self.waits.deadline).into())

@@ -120,6 +120,7 @@ side_by_side! {
     time_limit::many_stuck_calls_make_a_loop_unready,
     time_limit::a_frozen_process_gives_up_its_message,
     time_limit::a_silent_connection_is_replaced_during_a_commit,
+    time_limit::a_silent_database_is_noticed_during_a_retry,
     handlers::a_message_that_crashes_the_process_is_stopped_and_no_other,
     handlers::a_shutdown_during_a_handler_costs_no_attempt,
     handlers::the_consumer_timeout_does_not_reorder_an_aggregate,

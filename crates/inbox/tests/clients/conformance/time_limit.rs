@@ -148,3 +148,26 @@ pub(super) async fn a_silent_connection_is_replaced_during_a_commit(subject: Sub
     assert_eq!(env.number("select last_value from handled_position_seq").await?, 2, "{subject:?}");
     env.expect_no_failure().await
 }
+
+/// The only retry worker is in the handler, so no poll for retries can notice the silence.
+pub(super) async fn a_silent_database_is_noticed_during_a_retry(subject: Subject) -> Result<()> {
+    const FAIL_THEN_WAIT: &str =
+        "select pg_advisory_xact_lock_shared(1 / (nextval('flaky_calls') > 1)::integer)::text";
+    let env = TestEnv::new().await?;
+    env.execute("select pg_advisory_lock(1)").await?;
+    let consumer = subject
+        .with_workers(1)
+        .start_with(&env, |it| {
+            it.statement_timeout = Some(SHORT_TIMEOUT);
+            it.handler_timeout = Some(Duration::from_hours(1));
+        })
+        .await?;
+    env.send([alone("E-1", "query", FAIL_THEN_WAIT)]).await?;
+    env.wait_blocked(1).await?;
+    consumer.database.stall();
+    consumer.wait_status("database").await?;
+    env.execute("select pg_advisory_unlock(1)").await?;
+    consumer.database.resume();
+    env.expect_handled("E-1").await?;
+    consumer.wait_status("ready").await.map(drop)
+}

@@ -33,7 +33,7 @@ export class Calls<T> {
     readonly limits: Limits,
     surroundings: Surroundings,
   ) {
-    this.watchdog = new Watchdog(source, limits, (ticket) => this.hasEnded(ticket), surroundings);
+    this.watchdog = new Watchdog(source, limits, (ticket) => this.statusOf(ticket), surroundings);
   }
 
   /** If the work has fetched a ticket, this resolves only when the server has confirmed the commit. */
@@ -80,12 +80,11 @@ export class Calls<T> {
     }
   }
 
-  /** Asks about a transaction whose commit is late. */
-  private async hasEnded(ticket: string): Promise<boolean> {
+  /** Asks about a transaction whose commit is late or whose handler is slow. */
+  private async statusOf(ticket: string): Promise<string> {
     // The question would run inside that transaction.
-    if (nestedAdapters.has(this.source)) return false;
-    const answer = await untraced(() => this.call([QUESTION, [ticket]])).catch(() => 'in progress');
-    return answer !== 'in progress';
+    if (nestedAdapters.has(this.source)) return 'in progress';
+    return untraced(() => this.call([QUESTION, [ticket]]));
   }
 
   /** Sends no setup, which could fail in the transaction of a test. The question takes no lock. */

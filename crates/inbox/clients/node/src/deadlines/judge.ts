@@ -11,8 +11,11 @@ export type Phase =
   | 'handler'
   | 'hooks'; // A `Database` runs the application's code after its commit.
 
-/** `abort` ends a wait and makes the loop unready, while `discard` only ends the wait. */
-export type Verdict = 'wait' | 'unready' | 'abort' | 'discard' | 'time_out' | 'stuck';
+/**
+ * `abort` ends a wait and makes the loop unready, while `discard` only ends the wait. `disconnect` only closes the
+ * socket, so the handler's time limit still applies.
+ */
+export type Verdict = 'wait' | 'unready' | 'abort' | 'discard' | 'time_out' | 'stuck' | 'disconnect';
 
 export interface Situation {
   phase: Phase;
@@ -20,7 +23,7 @@ export interface Situation {
   late: boolean;
   /** Whether the database has recently answered other transactions of the loop. */
   answered: boolean;
-  /** Whether the server has said that the transaction is no longer in progress. */
+  /** Whether the server has said that the transaction is over. For a handler, only a restart or a failover counts. */
   ended: boolean;
   stopping: boolean;
 }
@@ -44,7 +47,7 @@ export interface Peers {
 const HEAD_START_MS = 10_000;
 
 export function judge({ phase, late, answered, ended, stopping }: Situation): Verdict {
-  if (!late) return 'wait';
+  if (!late) return phase === 'handler' && ended ? 'disconnect' : 'wait';
   if (phase === 'handler') return 'time_out';
   if (phase === 'hooks') return 'stuck';
   if (phase === 'starting' && answered) return 'discard';

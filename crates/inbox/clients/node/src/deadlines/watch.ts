@@ -48,7 +48,7 @@ export class Watch implements Borrower {
   isInWork = false;
   /** The commit is late. */
   isInTrouble = false;
-  /** The server has said that the transaction is over, although its commit is unanswered. */
+  /** The server has said that the transaction is over, although its commit or its handler has not returned. */
   hasEnded = false;
   /** Why the library has given the transaction up. */
   failure?: unknown;
@@ -113,6 +113,7 @@ export class Watch implements Borrower {
 
   /** Runs the first query of a transaction whose commit can lead to an acknowledgement. */
   async fetchWithTicket([text, values]: Statement, setup?: string[]): Promise<string> {
+    this.hasEnded = false;
     return this.proof.takeTicket(await this.fetch([withTicket(text), values], setup));
   }
 
@@ -147,6 +148,11 @@ export class Watch implements Borrower {
     if (!client || !(await isLeftOpen(client, () => this.failure !== undefined))) return false;
     destroy(client);
     return true;
+  }
+
+  /** Closes the socket if the driver reveals it, so that the handler's statements fail. */
+  disconnect(): void {
+    if (this.client) destroy(this.client);
   }
 
   /** Makes the transaction fail with `error` at once, and frees its connection as far as the driver allows. */

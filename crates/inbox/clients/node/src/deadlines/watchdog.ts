@@ -14,7 +14,7 @@ import type { Limits } from './setup';
 import { Clock, CrowdedError, DeadlineError, END_SESSION, LimitError, Watch } from './watch';
 
 const TICK_MS = 250;
-/** The pause between two questions about a late commit. */
+/** The pause between two questions about a late commit or a slow handler. */
 const QUESTION_MS = 2000;
 /** The time without a transaction after which the timer ends. No pause in an outage is as long. */
 const IDLE_MS = 7000;
@@ -34,6 +34,8 @@ export interface Surroundings {
 }
 
 export class Watchdog<T> {
+  /** Stays false for a single attempt, which may be running on the only connection of a test. */
+  asksAboutHandlers = false;
   private readonly clock = new Clock();
   private readonly open = new Set<Watch>();
   private timer?: NodeJS.Timeout;
@@ -44,11 +46,11 @@ export class Watchdog<T> {
   /** The count of answers when a problem was reported. A later answer can clear that problem. */
   private reportedAt?: number;
 
-  /** @param hasEnded Asks the server about the transaction with this ticket, and never rejects. */
+  /** @param statusOf Asks the server about the transaction with this ticket. */
   constructor(
     private readonly source: Source<T>,
     readonly limits: Limits,
-    private readonly hasEnded: (ticket: string) => Promise<boolean>,
+    private readonly statusOf: (ticket: string) => Promise<string>,
     private readonly surroundings: Surroundings,
   ) {}
 
@@ -136,7 +138,8 @@ export class Watchdog<T> {
     } else if (hasLateHook) reporter.health?.set('stuck', LATE_HOOK);
     else reporter.health?.clear('stuck');
     this.clearIfRecovered();
-    if (this.isInTrouble && this.clock.nowMs >= this.nextQuestionMs) void this.askAboutLateCommits();
+    if (this.clock.nowMs >= this.nextQuestionMs && this.open.values().some((it) => this.isInDoubt(it)))
+      void this.ask();
   }
 
   private examine(watch: Watch): ReturnType<typeof judge> {
@@ -158,6 +161,7 @@ export class Watchdog<T> {
     if (verdict === 'unready') this.report(LATE_COMMIT);
     if (verdict === 'abort') this.report(silence(watch));
     if (verdict === 'abort' || verdict === 'discard') watch.end(new DeadlineError(silence(watch)));
+    if (verdict === 'disconnect') watch.disconnect();
     if (verdict === 'time_out') this.timeOut(watch);
     return verdict;
   }
@@ -181,10 +185,28 @@ export class Watchdog<T> {
     result.then(noteReturn, noteReturn);
   }
 
-  private async askAboutLateCommits(): Promise<void> {
+  /** Whether to ask the server about a transaction. A slow handler gives no reason to wait for a pool. */
+  private isInDoubt(watch: Watch): boolean {
+    const mayAsk = this.asksAboutHandlers && this.open.size < 2 * this.surroundings.workers;
+    const isSlow = watch.phase === 'handler' && watch.waitedMs > QUESTION_MS;
+    return this.open.has(watch) && (watch.isInTrouble || (isSlow && mayAsk));
+  }
+
+  /** Tells a wait for a standby or a slow handler from a connection or a server that has gone silent. */
+  private async ask(): Promise<void> {
     this.nextQuestionMs = Infinity;
-    for (const watch of [...this.open].filter((it) => it.isInTrouble)) {
-      if (this.open.has(watch)) watch.hasEnded = await this.hasEnded(watch.proof.ticket as string);
+    for (const watch of [...this.open]) {
+      const [{ ticket }, isCommit] = [watch.proof, watch.isInTrouble];
+      if (!ticket || !this.isInDoubt(watch)) continue;
+      try {
+        const answer = await this.statusOf(ticket);
+        const hasEnded = isCommit ? answer !== 'in progress' : answer === 'unknown';
+        watch.hasEnded = hasEnded && watch.proof.ticket === ticket;
+      } catch (error) {
+        // Connecting has a time limit of its own.
+        const silentMs = this.clock.nowMs - this.clock.answeredAtMs;
+        if (!isCommit && silentMs > this.limits.deadlineMs) this.report(describe(error));
+      }
     }
     this.nextQuestionMs = this.clock.nowMs + QUESTION_MS;
   }

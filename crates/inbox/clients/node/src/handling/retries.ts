@@ -45,6 +45,7 @@ export class Retries<T> {
    * that finds a message wakes the next one. The pause between two polls does not keep the process alive.
    */
   async run(handler: Handler<T>, workers: number, signal: AbortSignal, onIdle?: () => void): Promise<void> {
+    this.runner.calls.watchdog.asksAboutHandlers = true;
     const idle: (() => void)[] = [];
     const wakeOne = () => idle.pop()?.();
     let timer: NodeJS.Timeout | undefined;

@@ -15,7 +15,8 @@ Phase = Literal[
 ]
 
 #: "abort" also makes the loop unready, while "discard" only ends the wait.
-Verdict = Literal["wait", "time_out", "stuck", "unready", "abort", "discard"]
+#: "disconnect" only closes the socket, so the handler's time limit still applies.
+Verdict = Literal["wait", "time_out", "stuck", "unready", "abort", "discard", "disconnect"]
 
 #: The seconds by which a loop with messages stays longer than one without. They cover the time that an idle
 #: loop needs to notice an outage and to ask for the other consumers.
@@ -26,9 +27,12 @@ def judge(phase: Phase, late: bool, answered: bool, ended: bool, stopping: bool)
     """`late` refers to the handler's time limit for the application's code, and otherwise to the deadline.
 
     `answered` is whether the database has recently answered other transactions of the loop. `ended` is
-    whether the server has said that this transaction is no longer in progress.
+    whether the server has said that this transaction is no longer in progress. For a handler, only a restart
+    or a failover counts, because its own error or rollback also ends the transaction.
     """
     match phase:
+        case "handler" if ended and not late:
+            return "disconnect"
         case _ if not late:
             return "wait"
         case "handler":

@@ -4,7 +4,7 @@ import asyncio
 import threading
 import time
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager
 
 from .._database import current, drivers, errors
 from .._database.adapters import AsyncDatabase
@@ -25,7 +25,7 @@ GRACE = 5.0
 _POOL_WAIT = 35
 #: The seconds without a transaction after which the patrol ends. No pause in an outage is as long.
 _IDLE = 7
-#: The seconds between the questions about a late commit.
+#: The seconds between the questions about a late commit or a slow handler.
 _ASK_EVERY = 2
 #: A loop is not ready with this many stuck calls in addition to one for each worker.
 _SPARE_STUCK = 8
@@ -164,6 +164,8 @@ class Patrol:
                 with watch.lock:
                     if not watch.has_timed_out:
                         self._examine(watch)
+            if (self._asking is None or self._asking.done()) and any(map(self._is_in_doubt, watches)):
+                self._asking = self._runtime.spawn("postrider-questions", self._ask)
             self._clear_if_recovered()
 
     def _examine(self, watch: Watch) -> None:
@@ -181,21 +183,37 @@ class Patrol:
                 self._status()._set(watch, "stuck", _STUCK_HOOK)
             case "unready":
                 self._report(watch, _LATE_COMMIT)
-                if self._asking is None or self._asking.done():
-                    self._asking = self._runtime.spawn("postrider-commits", self._ask_about_late_commits)
+            case "disconnect" if watch in self._open:
+                drivers.shut_down(watch.driver)
             case "abort":
                 self._report(watch, NO_ANSWER)
                 self._abort(watch)
             case "discard":
                 self._abort(watch)
 
-    async def _ask_about_late_commits(self) -> None:
-        """Tells a commit that is waiting for a standby from one whose connection has gone silent."""
+    def _is_in_doubt(self, watch: Watch) -> bool:
+        """Whether to ask the server about a transaction. A slow handler is no reason to wait for a pool."""
+        if watch not in self._open or watch.has_timed_out:
+            return False
+        if watch.phase == "handler" and watch.waited > _ASK_EVERY:
+            return sum(not other.has_timed_out for other in list(self._open)) < 2 * self.workers
+        return watch.phase == "commit" and watch.in_trouble
+
+    async def _ask(self) -> None:
+        """Tells a wait for a standby or a slow handler from a connection or a server that has gone silent."""
         try:
-            for watch in self.commits():
-                if watch.in_trouble and watch.ticket:
-                    with suppress(Exception), tracing.suppressed():
-                        watch.has_ended = await self.ask_about(watch.ticket) != "in progress"
+            for watch in filter(self._is_in_doubt, list(self._open)):
+                if not watch.ticket:
+                    continue
+                is_commit = watch.phase == "commit"
+                try:
+                    with tracing.suppressed():
+                        answer = await self.ask_about(watch.ticket)
+                    watch.has_ended = answer != "in progress" if is_commit else answer == "unknown"
+                except Exception:
+                    # Connecting has a shorter time limit of its own.
+                    if not is_commit and self._clock.now - self._clock.answered_at > self.deadline:
+                        self._report(watch, NO_ANSWER)
         finally:
             self._runtime.release()
         await self._runtime.pause(_ASK_EVERY)

@@ -200,6 +200,7 @@ public final class Consumer {
             if (isStopping) {
                 stop();
             }
+            deadlines.workers = workers;
             retries.crew.start(workers);
             Runnable endInBackground = () -> Background.THREADS.execute(this::end);
             try {

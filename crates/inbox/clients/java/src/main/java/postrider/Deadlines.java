@@ -31,6 +31,8 @@ final class Deadlines {
     }
 
     final Set<Listener> listeners = ConcurrentHashMap.newKeySet();
+    /** This stays 0 for a single attempt, which may be running on the only connection of a test. */
+    volatile int workers;
 
     private final Set<Watch> open = ConcurrentHashMap.newKeySet();
     /** The open transactions that make the loop unready. */
@@ -104,8 +106,8 @@ final class Deadlines {
             clearIfRecovered();
             listeners.forEach(it -> it.onStuck(Collections.frequency(decisions, Decision.TIME_OUT),
                     Collections.frequency(decisions, Decision.STUCK)));
-            if (decisions.contains(Decision.UNREADY) && !isAsking.getAndSet(true)) {
-                Background.THREADS.execute(this::askAboutLateCommits);
+            if (open.stream().anyMatch(this::isInDoubt) && !isAsking.getAndSet(true)) {
+                Background.THREADS.execute(this::ask);
             }
         } finally {
             isTicking.set(false);
@@ -146,22 +148,42 @@ final class Deadlines {
         return watch.connection == null ? silence() + ": if this lasts, set the driver's loginTimeout" : silence();
     }
 
-    /** Tells a commit that waits for a standby from one whose connection is dead. */
-    private void askAboutLateCommits() {
+    /** Whether to ask the server about a transaction. A slow handler gives no reason to wait for a pool. */
+    private boolean isInDoubt(Watch watch) {
+        if (open.contains(watch) && watch.isHandlingFor(Duration.ofMillis(QUESTION_PAUSE_MILLIS))) {
+            return open.stream().filter(it -> it.timeout() == null).count() < 2L * workers;
+        }
+        return troubled.contains(watch) && watch.phase() == Phase.COMMIT;
+    }
+
+    /** Tells a wait for a standby or a slow handler from a connection or a server that has gone silent. */
+    private void ask() {
         try {
-            for (var watch : List.copyOf(troubled)) {
-                if (watch.phase() == Phase.COMMIT) {
-                    var status = calls.poll(new Query(Proof.QUESTION, watch.proof.ticket()))[0];
-                    watch.hasEnded = !"in progress".equals(status);
+            for (var watch : List.copyOf(open)) {
+                var ticket = watch.proof.ticket();
+                if (ticket != null && isInDoubt(watch)) {
+                    boolean isCommit = troubled.contains(watch);
+                    var status = calls.poll(new Query(Proof.QUESTION, ticket))[0];
+                    boolean hasEnded = isCommit ? !"in progress".equals(status) : "unknown".equals(status);
+                    watch.hasEnded = hasEnded && ticket.equals(watch.proof.ticket());
                 }
             }
         } catch (Exception error) {
-            System.getLogger("postrider").log(Level.DEBUG, "cannot ask about a late commit", error);
+            System.getLogger("postrider").log(Level.DEBUG, "cannot ask about a transaction", error);
+            reportIfSilent();
         } finally {
             if (open.isEmpty()) {
                 calls.close(); // The processor may have been closed meanwhile.
             }
             Background.after(QUESTION_PAUSE_MILLIS, () -> isAsking.set(false));
+        }
+    }
+
+    /** Connecting has a time limit of its own, so a question can fail without reaching the deadline. */
+    private synchronized void reportIfSilent() {
+        if (problem == null && lastAnswer != null && System.nanoTime() - lastAnswer > options.deadline().toNanos()) {
+            problemSeen = System.nanoTime();
+            report(silence());
         }
     }
 

@@ -31,6 +31,7 @@ final class Judge {
         UNREADY,
         ABORT, // This also makes the loop unready.
         DISCARD, // This only ends the wait.
+        DISCONNECT, // This only closes the socket, so the handler's time limit still applies.
         TIME_OUT,
         STUCK
     }
@@ -54,11 +55,12 @@ final class Judge {
      *
      * @param late whether the application's code has passed its time limit, or the database its deadline
      * @param answered whether the database has recently answered other statements of the library
-     * @param ended whether the server has said that the transaction is no longer in progress
+     * @param ended whether the server has said that the transaction is no longer in progress. For a handler, only
+     *     a restart or a failover counts, because its own error or rollback also ends the transaction.
      */
     static Decision judge(Phase phase, boolean late, boolean answered, boolean ended, boolean stopping) {
         if (!late) {
-            return Decision.WAIT;
+            return phase == Phase.HANDLER && ended ? Decision.DISCONNECT : Decision.WAIT;
         }
         return switch (phase) {
             case STARTING -> answered ? Decision.DISCARD : Decision.ABORT;

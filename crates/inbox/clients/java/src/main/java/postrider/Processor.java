@@ -159,6 +159,7 @@ public final class Processor implements AutoCloseable {
         if (retries == null) {
             runner.reporter.metrics();
             retries = new Retries(runner, handler, this::warnOfStranded, this::afterFailedRetries);
+            runner.calls.deadlines.workers = 1;
             retries.crew.start(1);
         }
         return this;

@@ -168,8 +168,16 @@ final class Watch {
             Background.THREADS.execute(this::discardConnection);
             onTimeout.run();
             interruptWorker();
+        } else if (decision == Decision.DISCONNECT) {
+            hasEnded = false;
+            Background.THREADS.execute(watched::abort);
         }
         return decision;
+    }
+
+    /** Whether a handler is within its time limit, but has been running for longer than this. */
+    synchronized boolean isHandlingFor(Duration time) {
+        return phase == Phase.HANDLER && timeout == null && waited.compareTo(time) > 0;
     }
 
     /**
