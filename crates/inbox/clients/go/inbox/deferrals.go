@@ -4,7 +4,6 @@ import (
 	"context"
 	"encoding/json"
 	"errors"
-	"sync/atomic"
 	"time"
 )
 
@@ -15,7 +14,6 @@ type deferrals struct {
 	*calls
 	queue    string
 	bookmark *string
-	attended atomic.Bool // Something will retry a stored message.
 }
 
 // taken is a result of postrider.inbox_take.
@@ -37,14 +35,6 @@ type taken struct {
 
 // save performs actionStore, which also removes the note of the attempt.
 func (d *deferrals) save(ctx context.Context, j *job) (result, error) {
-	if !d.attended.Load() {
-		if j.step.reason == "failed" || j.step.reason == "poison" {
-			if err := d.setBaseline(ctx, j); err != nil {
-				return result{}, err
-			}
-		}
-		return result{kind: kindUnattended}, d.cancelNote(ctx, j)
-	}
 	write := d.deferDelivery
 	if j.taken != nil {
 		write = d.settle
@@ -80,9 +70,13 @@ func (d *deferrals) deferDelivery(ctx context.Context, j *job) (string, error) {
 // settle ends a retry. It needs no proof, because the message stays in the database if this transaction is lost.
 func (d *deferrals) settle(ctx context.Context, j *job) (string, error) {
 	const query = `select postrider.inbox_settle($1, $2, $3::bigint * interval '1 microsecond',
-		nullif($4::text, ''), nullif($5::text, ''))`
+		nullif($4::text, ''), nullif($5::text, '')) from set_config('postrider.serial', $6, true)`
+	serial := "off"
+	if d.config.Workers == 1 {
+		serial = "on"
+	}
 	return withStorable(j.step.cause.text, func(text string) (string, error) {
-		return d.fetch(ctx, query, j.taken.Number, j.taken.Attempt, d.config.RetryFor.Microseconds(), j.step.reason, text)
+		return d.fetch(ctx, query, j.taken.Number, j.taken.Attempt, d.config.RetryFor.Microseconds(), j.step.reason, text, serial)
 	})
 }
 

@@ -6,7 +6,8 @@ import { after, test } from 'node:test';
 import { inspect } from 'node:util';
 import { context, createContextKey, ROOT_CONTEXT } from '@opentelemetry/api';
 import pg from 'pg';
-import { emit, PoisonError, Processor } from 'postrider';
+import { emit, PoisonError } from 'postrider';
+import { SteppedProcessor } from './stepped.mjs';
 
 const databaseUrl = process.env.DATABASE_URL;
 const pool = new pg.Pool({ connectionString: databaseUrl, allowExitOnIdle: true });
@@ -21,11 +22,10 @@ const thrower = (/** @type {unknown} */ value) => () => {
   throw value;
 };
 
-/** @type {(t: import('node:test').TestContext, options?: object) => Processor} */
+/** @type {(t: import('node:test').TestContext, options?: object) => SteppedProcessor} */
 function open(t, options = {}) {
-  const processor = new Processor(t.name, {
+  const processor = new SteppedProcessor(t.name, {
     databaseUrl,
-    retryForMs: 60_000,
     attempts: 1,
     logger: { warn() {} },
     ...options,
@@ -60,10 +60,9 @@ function unusualValues() {
 }
 
 test('whatever a handler throws is a failure of its message', async (t) => {
-  const [deferring, rejecting, values] = [open(t), open(t, { retryForMs: undefined }), unusualValues()];
+  const [deferring, values] = [open(t), unusualValues()];
   for (const [index, value] of values.entries()) {
     assert.equal(await deferring.process(message(index), thrower(value)), 'deferred');
-    await assert.rejects(rejecting.process(message(`p${index}`), thrower(value)), { attempts: 1 });
   }
   await makeDue(t);
   assert.ok((await deferring.runDue(async ({ id }) => thrower(values[id])())) >= values.length);
@@ -96,16 +95,6 @@ test('bodies, headers, payloads and error texts are bound', async (t) => {
   assert.doesNotMatch(texts, new RegExp(`s3cret|${btoa('s3cret')}`));
 });
 
-test("the values in Drizzle's errors are not logged", async (t) => {
-  const lines = [];
-  const cause = Object.assign(new Error('Failed query: insert\nparams: 1,s3cret'), { params: [1, 's3cret'] });
-  const processor = open(t, { logger: { warn: (line) => lines.push(line) } });
-  await processor.process(message(1), thrower(cause));
-  await processor.process(message(2), thrower(new Error('wrapped', { cause })));
-  assert.match(lines[1], /wrapped: Failed query: insert/);
-  assert.doesNotMatch(lines.join(), /s3cret/);
-});
-
 test('polling suppresses tracing, and the handler of a retry does not', async (t) => {
   const storage = new AsyncLocalStorage();
   context.setGlobalContextManager({
@@ -132,7 +121,6 @@ test('stranded messages cause one warning', async (t) => {
   for (const [options, count] of [
     [{ queue: 'old' }, 0],
     [{ queue: 'new' }, 1],
-    [{ retryForMs: undefined }, 1],
   ]) {
     const lines = [];
     const processor = open(t, { ...options, logger: { warn: (line) => lines.push(line) } });

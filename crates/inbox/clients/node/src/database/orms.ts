@@ -2,7 +2,8 @@
 
 import { EventEmitter } from 'node:events';
 import type { Pool } from 'pg';
-import { sqlstate, unexpected, withoutValues } from '../model/errors';
+import { sqlstate, unexpected } from '../model/errors';
+import { stackWithoutValues, withoutValues } from '../model/redaction';
 import { ignore, noteBorrowed } from './application-pool';
 import { isPostgresJs, whileConnected } from './postgres-js';
 import { isPrisma8, type Prisma8Transaction, prisma8Queryable } from './prisma8';
@@ -95,8 +96,7 @@ export function withDrizzle<T extends DrizzleTransaction>(database: {
 
 /** Lets the library ask about a commit in one round trip. An application's wrapper may only offer transactions. */
 function withPlainQueries<T>(adapter: Database<T>, client: object): Database<T> {
-  const kind = kindOf(client);
-  if (kind === 'prisma' || kind === 'prisma8' || kind === 'drizzle') ownAdapters.add(adapter);
+  if (isOrm(client)) ownAdapters.add(adapter);
   return adapter;
 }
 
@@ -138,6 +138,12 @@ function kindOf(value: unknown): 'prisma' | 'prisma8' | 'drizzle' | 'queryable' 
   return has('execute') ? 'execute' : undefined;
 }
 
+/** Whether the object is a client or a transaction of Prisma or Drizzle. */
+export function isOrm(value: unknown): boolean {
+  const kind = kindOf(value);
+  return kind === 'prisma' || kind === 'prisma8' || kind === 'drizzle';
+}
+
 export function asQueryable(transaction: Transaction): Queryable {
   switch (kindOf(transaction)) {
     case 'queryable':
@@ -177,8 +183,8 @@ function drizzleQueryable(transaction: DrizzleTransaction): Queryable {
       } catch (error) {
         if (!(error instanceof Error && 'params' in error)) throw error;
         // The values include payloads, which must not reach the application's log.
-        const [message, stack] = [error.message, error.stack].map((it) => withoutValues(it ?? '', error));
-        throw Object.assign(error, { message, stack, params: [] });
+        const stack = stackWithoutValues(error.stack ?? '', error.message);
+        throw Object.assign(error, { message: withoutValues(error.message), stack, params: [] });
       }
     },
   };
