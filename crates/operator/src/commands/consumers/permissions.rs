@@ -143,7 +143,10 @@ fn needs(config: &Config, relay_user: &str) -> BTreeMap<String, Needs> {
         format!("^{}{number}{suffix}$", escape(&consumer.queue))
     };
     for consumer in &config.consumers {
-        write.extend(consumer.partitions.map(|_| exactly(&format!("{}.partitions", consumer.queue))));
+        // Counting a queue's messages takes a passive declaration, for which RabbitMQ requires some permission on the name since
+        // 4.2.7 and 4.3.1. This one gives no access to the messages. The commands look for the queue and then for its partitions.
+        let hash_exchange = if consumer.partitions.is_some() { r"|\.partitions" } else { "" };
+        write.push(format!(r"^{}(\.\d+{hash_exchange})?$", escape(&consumer.queue)));
         read.push(queues(consumer, r"\.parked"));
     }
     for consumer in &config.consumers {

@@ -5,7 +5,7 @@ use postrider_lookup::consumers::{connect_inbox, description};
 use postrider_lookup::http_client::management::Management;
 use postrider_postgres::consumers::{self, Record};
 use postrider_postgres::{Admin, Error, preflight};
-use postrider_rabbitmq::queue_length;
+use postrider_rabbitmq::{TopologyError, queue_length};
 use postrider_relay::ShellCommand;
 use postrider_service::metrics::Side;
 use serde_json::Value;
@@ -69,8 +69,9 @@ async fn find_problem(
         }
         _ => return Some(problem(Level::Error, "has not been set up", "it may get no events").fix(APPLY)),
     }
-    if let Some(finding) = Box::pin(broker_problem(config, consumer)).await {
-        return Some(finding);
+    let in_broker = Box::pin(broker_problem(config, consumer)).await;
+    if in_broker.as_ref().is_some_and(|finding| finding.level == Level::Error) {
+        return in_broker;
     }
     let has_inbox = async {
         match connect_inbox(consumer, admin).await? {
@@ -79,7 +80,7 @@ async fn find_problem(
         }
     };
     match has_inbox.await {
-        Ok(true) => None,
+        Ok(true) => in_broker,
         Ok(false) => {
             Some(problem(Level::Error, "has no inbox in its database", "it cannot handle events").fix(APPLY))
         }
@@ -103,8 +104,18 @@ async fn broker_problem(config: &Config, consumer: &Consumer) -> Option<Finding>
         problem(Level::Error, what, "it misses events; after the fix, postrider verify finds them").fix(APPLY)
     };
     let settings = build::publisher(config).ok()?;
-    let Some(length) = Box::pin(queue_length(&settings, &consumer.queue)).await.ok()? else {
-        return Some(misses(format!("has no queue {:?}", consumer.queue)));
+    let length = match Box::pin(queue_length(&settings, &consumer.queue)).await {
+        Ok(Some(length)) => length,
+        Ok(None) => return Some(misses(format!("has no queue {:?}", consumer.queue))),
+        Err(error) => {
+            let what = "has a queue that cannot be checked".to_owned();
+            let finding = problem(Level::Warning, what, &format!("failed to {error}"));
+            return Some(if matches!(error, TopologyError::Refused(_)) {
+                finding.fix(APPLY)
+            } else {
+                finding
+            });
+        }
     };
     let endpoint = settings.endpoints.first()?;
     let api = Management::parse(config.rabbitmq.management_url.as_ref()?.expose()).ok()?;

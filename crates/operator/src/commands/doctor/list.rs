@@ -374,7 +374,7 @@ findings! {
     "Upgrade the server to the release that the message names, or to a later one."
 160 ConsumerNotSetUp "consumer_not_set_up" "error" [FindingCode::Stop(Reason::Consumers)]
     "A [described consumer](consumers.md) differs from the database's record, or lacks its queue, a binding or its inbox. \
-     It is a warning if its inbox cannot be reached, if it waits for its history, if its queue has a further binding, or if the configuration lacks it."
+     It is a warning if its queue or its inbox cannot be checked, if it waits for its history, if its queue has a further binding, or if the configuration lacks it."
     "`postrider consumers apply`"
 161 ConsumerLacksEvents "consumer_lacks_events" "warning"
     "A consumer lacks old events, so [pruning is held back](retention.md#described-consumers)."

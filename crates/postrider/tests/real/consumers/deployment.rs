@@ -10,7 +10,7 @@ mod extended {
     use testenv::{Postgres, PostgresOptions, RabbitMq, RabbitMqOptions, Sql, eventually};
     use tokio::process::Command;
 
-    use crate::support::{BINARY, LIMIT, RelayProcess, assert_no_secrets, expect};
+    use crate::support::{BINARY, LIMIT, RelayProcess, assert_no_secrets, command, expect};
 
     const MANUAL: &str = include_str!("../../../../../docs/deployment.md");
     const PASSWORD: &str = "relay-secret";
@@ -157,7 +157,8 @@ mod extended {
                 !report.contains("PR-038") && !report.contains("PR-141") && !report.contains("PR-160"),
                 "{report}"
             );
-            expect(&operator(name), "verify --until now", 0).await?;
+            let (_, notices) = expect(&operator(name), "verify --until now", 0).await?;
+            ensure!(!notices.contains("length of the queue is unknown"), "{notices}");
             expect(&operator(name), "prune --older-than 7d --dry-run", 0).await?;
             expect(&operator(name), "prune --older-than 7d --yes", 0).await?;
         }
@@ -183,6 +184,19 @@ mod extended {
         ensure!(expect(&doctor, "doctor", 0).await?.0.contains("is also bound with \"bank.*\""));
         queue.unbind("postrider", "order.#").await?;
         ensure!(expect(&doctor, "doctor", 1).await?.0.contains("is not bound to the exchange"));
+
+        // Since 4.3, a user without any permission on a queue cannot see it, and `doctor` must not call it sound.
+        site.broker.ctl().add_user("blind", PASSWORD).await?;
+        site.broker.ctl().set_permissions("shop", "blind", ["^postrider$", "^postrider$", "^$"]).await?;
+        let blind = site.program("orders").set(
+            "rabbitmq.url",
+            site.broker.url("blind", PASSWORD, "shop").replace(&format!(":{PASSWORD}"), ""),
+        );
+        let report = command(&blind, "doctor").await?.stdout;
+        let version = site.broker.ctl().eval("rabbit_misc:version().").await?;
+        let series: Vec<u32> =
+            version.trim_matches('"').split('.').map_while(|part| part.parse().ok()).collect();
+        ensure!(report.contains("has a queue that cannot be checked") == (series >= vec![4, 3]), "{report}");
 
         // One service can do nothing in the database of another.
         let intruder = Sql::connect(&site.server.url("billing_app", PASSWORD, "orders")).await?;

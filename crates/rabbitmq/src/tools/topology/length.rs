@@ -49,9 +49,20 @@ impl Client<'_> {
 
     async fn length(&self, queue: &str) -> Result<Option<u64>, TopologyError> {
         let object = TopologyObject::Queue { name: queue.to_owned(), parking: None };
-        if object.name_problem().is_some() || !self.exists(&object).await? {
+        if object.name_problem().is_some() {
             return Ok(None);
         }
-        Ok(Some(self.status(queue).await?.message_count().into()))
+        match self.declare(&object, true, self.delivery_limit).await? {
+            None => Ok(Some(self.status(queue).await?.message_count().into())),
+            Some((404, _)) => Ok(None),
+            Some((code, text)) => {
+                let fix = if code == 403 {
+                    "; the user needs a permission on the queue, such as write"
+                } else {
+                    ""
+                };
+                Err(TopologyError::Refused(format!("count the messages in {object}: {text}{fix}")))
+            }
+        }
     }
 }
