@@ -152,7 +152,7 @@ async fn inbox_installation_is_atomic_and_names_missing_privileges() -> Result<(
     {
         let env = TestEnv::empty_on(&server, database).await?;
         env.execute(&format!(
-            "create role {database} login; create schema postrider authorization {database}"
+            "create role {database} login createrole; create schema postrider authorization {database}"
         ))
         .await?;
         env.execute(grant).await?;

@@ -74,8 +74,11 @@ async fn a_demoted_host_is_left_for_the_new_primary() -> Result<()> {
     let new = TestEnv::ready("demoted").await?;
     let mut env = TestEnv::ready_on(&old, "demoted").await?;
     let alone = env.server_url.clone();
+    // Both hosts of a real cluster have the same login.
+    let relay = new.roles.relay();
+    env.execute(&format!("create role {relay} login password '{RELAY_PASSWORD}'")).await?;
     env.server_url = format!(
-        "postgres://{RELAY}:{RELAY_PASSWORD}@127.0.0.1:{},127.0.0.1:{}/demoted",
+        "postgres://{relay}:{RELAY_PASSWORD}@127.0.0.1:{},127.0.0.1:{}/demoted",
         old.port(),
         shared().await?.port()
     );

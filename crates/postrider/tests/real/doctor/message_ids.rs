@@ -13,6 +13,7 @@ async fn two_tables(test: &str) -> Result<TestEnv> {
     let tables = "create table a (id bigserial primary key, aggregate_type text default 'order',
         aggregate_id text default '1', event_type text default 'placed', payload json); create table b (like a including all)";
     let env = TestEnv::with_tables(test, tables, &[("outbox.table", "public.a,public.b")]).await?;
+    env.execute("grant select on a, b to RELAY_ROLE").await?;
     env.execute("create sequence other; alter table b alter id set default nextval('other')").await?;
     Ok(env)
 }

@@ -6,7 +6,7 @@ use crate::support::{TestEnv, command, expect};
 
 /// Runs the script of `doctor --fix` and returns it.
 async fn run_fix_script(env: &TestEnv) -> Result<String> {
-    // For the relay's role, the script would also grant server-wide privileges, which affects other tests.
+    // For the relay's role, the script would also grant server-wide privileges.
     let script = command(&env.admin, "doctor --fix").await?.stdout;
     env.execute(&script).await?;
     Ok(script)

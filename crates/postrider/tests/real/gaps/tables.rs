@@ -119,6 +119,7 @@ async fn foreign_partitions_and_published_parents_stop_the_relay() -> Result<()>
 #[tokio::test]
 async fn inheritance_children_are_reported_and_can_be_added() -> Result<()> {
     let mut env = with_outbox("inheritance", PLAIN).await?;
+    env.execute("grant select on o to RELAY_ROLE").await?;
     env.execute("create table child () inherits (o); insert into child default values").await?;
     let message = "inherit from an outbox table are not read: public.child";
     assert!(expect(&env.program, "doctor", 0).await?.0.contains(message));

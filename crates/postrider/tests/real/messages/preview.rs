@@ -22,6 +22,7 @@ async fn mistakes_are_found_before_anything_is_published() -> Result<()> {
     assert!(text.contains("bad_value") && problems.contains("occurred_at::epoch_ms"), "{text}{problems}");
     expect(&env.admin, "init --existing skip", 0).await?;
     env.grant().await?;
+    env.execute("grant select on events to RELAY_ROLE").await?;
     assert!(expect(&env.program, "doctor", 1).await?.0.contains("PR-058"));
 
     env.set("outbox.occurred_at", "occurred_at::epoch_s");
@@ -37,6 +38,7 @@ async fn mistakes_are_found_before_anything_is_published() -> Result<()> {
     let (text, _) = expect(&env.admin, "preview --limit 1", 0).await?;
     assert!(text.contains("order/7") && !text.contains("card") && !json.contains("card"), "{text}");
     assert!(expect(&env.admin, "preview --limit 1 --payload", 0).await?.0.contains(r#"{"card": 4111}"#));
+    env.execute("revoke select on events from RELAY_ROLE").await?;
     assert!(expect(&env.program, "preview", 1).await?.1.contains("grant select on public.events"));
     env.expect_empty_queue().await
 }

@@ -38,7 +38,8 @@ async fn a_stock_server_suggests_polling_and_needs_only_the_documented_roles() -
     assert!(status["source"] == "polling" && status["polling"]["pending_events"] == 1, "{status}");
     let mut relay = env.start_relay().await?;
     assert_eq!(env.next_message().await?.routing_key, "order.placed");
-    expect(&env.program, "doctor", 0).await?;
+    // Only an automatic recovery reads the outbox.
+    expect(&env.program.clone().set("recover.auto", "false"), "doctor", 0).await?;
     if !can_stream {
         let (_, error) = expect(&env.admin, "init --source wal", 1).await?;
         assert!(
