@@ -67,6 +67,12 @@ impl Roles {
         &self.0[0]
     }
 
+    /// Replaces the standard names in an example from the manual, as a reader with these roles does.
+    pub fn adapt(&self, example: &str) -> String {
+        let pairs = STANDARD.iter().zip(&self.0);
+        pairs.fold(example.to_owned(), |text, ((standard, _), name)| text.replace(standard, name))
+    }
+
     /// Replaces `RELAY_ROLE`, `WRITER_ROLE`, `OPERATOR_ROLE` and `CONSUMER_ROLE` with the names of these roles.
     pub fn fill(&self, text: &str) -> String {
         let pairs = STANDARD.iter().zip(&self.0);

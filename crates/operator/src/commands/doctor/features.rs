@@ -61,6 +61,8 @@ pub(super) async fn check_postgres(
                 let what = format!("{key} cannot work: {}", problem.what);
                 Finding::postgres(Code::Feature, Level::Error, what, problem.why).fixes(problem.cure)
             }
+            // What prevents delivery also makes this check fail, and another finding has its fix.
+            Err(_) if !can_deliver => continue,
             Err(error) => {
                 let (cause, fixes) = error.description_and_fix();
                 let what = format!("{key} cannot work: failed to {cause}");

@@ -178,7 +178,7 @@ mod extended {
         // The setting alone silences nothing while the standby has no copy.
         admin.expect(&["slot", "drop", "--yes"]).await?;
         for command in ["doctor", "status", "run"] {
-            let printed = one_host.output(&[command]).await?.to_string();
+            let printed = one_host.clone().set("recover.auto", "false").output(&[command]).await?.to_string();
             ensure!(printed.contains("postrider recover"), "{printed}");
         }
         admin.expect(&["slot", "create"]).await?;

@@ -22,10 +22,13 @@ async fn events_of_the_documented_binary_table_are_delivered_erased_and_pruned()
     let is_polling = Source::selected() == Source::Polling;
     let lines = section.code_block("sql")?.lines();
     let lines: Vec<_> = lines.filter(|line| !(is_polling && line.ends_with("not with polling"))).collect();
-    env.execute(&lines.join("\n").replace("publication postrider", &format!("publication {}", env.name())))
-        .await?;
+    let setup = lines.join("\n").replace("publication postrider", &format!("publication {}", env.name()));
+    env.execute(&env.scope.roles().adapt(&setup)).await?;
     // The reader who prunes on a schedule has already followed "Pruning on a schedule".
-    env.execute(Section::find("retention.md", "Pruning on a schedule")?.code_block("sql")?).await?;
+    env.execute(
+        &env.scope.roles().adapt(Section::find("retention.md", "Pruning on a schedule")?.code_block("sql")?),
+    )
+    .await?;
     let directory = WorkDir::create("binary-table", Account::current())?;
     let file = directory.write("postrider.toml", section.code_block("toml")?)?;
     env.admin = env.admin.clone().env("POSTRIDER_CONFIG", &file);

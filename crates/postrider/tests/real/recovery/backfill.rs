@@ -94,7 +94,7 @@ async fn interrupted_backfill_must_finish_before_the_relay_runs() -> Result<()> 
     backfill.kill().await?;
     env.grant().await?;
     env.execute(&write(40, "")).await?;
-    let (_, stderr) = expect(&env.program, "run", 1).await?;
+    let (_, stderr) = expect(&env.program.clone().set("recover.auto", "false"), "run", 1).await?;
     ensure!(
         stderr.contains("rows older than the slot")
             && stderr.contains("cure: postrider init --existing publish"),

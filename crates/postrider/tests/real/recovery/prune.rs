@@ -159,6 +159,7 @@ async fn pruning_under_load_keeps_undelivered_rows() -> Result<()> {
 #[tokio::test]
 async fn rows_of_quarantined_events_are_kept() -> Result<()> {
     let mut env = TestEnv::new("prune quarantine").await?;
+    env.set("quarantine.auto_retry", "false");
     env.set("retry.attempts", "1");
     let mut relay = env.start_relay().await?;
     let poison = env.write_at("now() - interval '30 days'", &env.scope.named("missing")).await?;
@@ -276,6 +277,7 @@ impl TestEnv {
 #[tokio::test]
 async fn daily_partitions_are_created_ahead_and_dropped_when_expired() -> Result<()> {
     let mut env = partitioned("prune partitions").await?;
+    env.set("quarantine.auto_retry", "false");
     env.set("retry.attempts", "1");
     assert_eq!(env.create_partitions(1, "2020-01-31 23:59:59Z").await?, "outbox_20200131 outbox_20200201");
     assert_eq!(env.create_partitions(1, "2020-02-01 01:00:00+01").await?, "outbox_20200202");

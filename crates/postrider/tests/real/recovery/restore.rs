@@ -155,7 +155,7 @@ mod extended {
         let mut copy = server.base_backup().await?;
         copy.start_again().await?;
         move_to(&mut env, &copy).await?;
-        let (_, log) = expect(&env.program, "run", 1).await?;
+        let (_, log) = expect(&env.program.clone().set("recover.auto", "false"), "run", 1).await?;
         ensure!(log.contains(GONE_BACK), "{log}");
         expect(&env.admin, "slot forget --yes", 0).await?;
         env.execute("truncate postrider.quarantine").await?;

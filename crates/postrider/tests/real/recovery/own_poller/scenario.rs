@@ -44,7 +44,7 @@ impl Reader {
             if language == "sql" {
                 // This gives the role its password.
                 self.env.grant().await?;
-                let block = block.replace("postrider_relay", self.env.scope.roles().relay());
+                let block = self.env.scope.roles().adapt(&block);
                 self.owner.batch_execute(&block).await?;
                 continue;
             }

@@ -31,6 +31,7 @@ impl Site {
         options.settings.extend(settings.map(|(name, value)| (name.to_owned(), value.to_string())));
         let server = Postgres::start(options).await?;
         let mut env = TestEnv::on_server(&server, test).await?;
+        env.set("quarantine.auto_retry", "false");
         stream_early(&mut env).await?;
         env.set("retry.attempts", "1");
         let (relay, consumer) = (env.start_relay().await?, Consumer::start(&env.queue).await?);
