@@ -25,7 +25,8 @@ const SETTINGS: [(&str, &str); 12] = [
 
 #[tokio::test]
 async fn shapes_are_published_and_survive_the_quarantine() -> Result<()> {
-    let env = TestEnv::with_tables("column shapes", TABLE, &SETTINGS).await?;
+    let mut env = TestEnv::with_tables("column shapes", TABLE, &SETTINGS).await?;
+    env.set("quarantine.auto_retry", "false");
     env.backdate_writes().await?;
     let mut relay = env.start_relay().await?;
     env.execute(
