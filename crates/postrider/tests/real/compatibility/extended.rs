@@ -110,8 +110,9 @@ async fn complete_stored_work(env: &TestEnv) -> Result<()> {
     }
     for n in [3, 1, 2] {
         let message = env.next_message().await?;
-        let id =
-            env.text(&format!("select id::text from postrider.outbox where payload ->> 'n' = '{n}'")).await?;
+        // Since 0.14.0, the recorded outbox no longer has these rows.
+        let stored = "select message_id from postrider.quarantine where aggregate_type = 'order' order by commit_lsn, index";
+        let id = env.text(&format!("{stored} offset {n} - 1 limit 1")).await?;
         assert_eq!((message.message_id(), &*message.body), (&*id, format!("{{\"n\" : {n}}}").as_bytes()));
     }
     env.expect_empty_queue().await?;

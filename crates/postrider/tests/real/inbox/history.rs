@@ -100,7 +100,7 @@ async fn a_queue_with_live_events_is_refused_until_it_is_deleted() -> Result<()>
     let (scope, user) = (&env.scope, env.scope.named("user"));
     scope.ctl().run(&way_out.split_whitespace().collect::<Vec<_>>()).await?;
     // These are the permissions that the manual names.
-    let (own, exchange) = (format!("^{name}(\\.parked)?$"), format!("^{}$", env.name()));
+    let (own, exchange) = (format!("^{name}(\\.|$)"), format!("^{}$", env.name()));
     scope.ctl().add_user(&user, "br0ker-secret").await?;
     let patterns = [&own, &format!("{own}|^amq\\.default$"), &format!("{own}|{exchange}")];
     scope.ctl().set_permissions(scope.vhost(), &user, patterns.map(String::as_str)).await?;

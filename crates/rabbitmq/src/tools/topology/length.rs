@@ -61,7 +61,7 @@ impl Client<'_> {
                 } else {
                     ""
                 };
-                Err(TopologyError::Refused(format!("count the messages in {object}: {text}{fix}")))
+                Err(TopologyError::Refused(format!("count the messages in queue {queue:?}: {text}{fix}")))
             }
         }
     }
