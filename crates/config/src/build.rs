@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use postrider_postgres::outbox_table::WHOLE_ROW_BYTES;
 use postrider_postgres::preflight::tables::{Listed, Route};
-use postrider_postgres::{FatalProblem, Reason, RelayTarget, Retention, Server, TableName, Uuids};
+use postrider_postgres::{FatalProblem, Reason, RelayTarget, Retention, Server, TableName, Unchecked, Uuids};
 use postrider_rabbitmq::Endpoint;
 use postrider_relay as relay;
 use postrider_relay::{CONTENT_ENCODING, REPLY_TO};
@@ -75,6 +75,7 @@ pub fn retention(config: &Config, older_than: Duration) -> Retention {
     Retention {
         older_than,
         kept_from_us: None,
+        unchecked: Unchecked::default(),
         id: config.outbox.names.id.clone(),
         occurred_at: config.outbox.names.occurred_at.clone(),
     }

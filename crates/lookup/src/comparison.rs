@@ -175,7 +175,7 @@ impl<'a> Comparison<'a> {
     }
 
     fn add_missing(&mut self, table: usize, Case { candidate, event, .. }: Case) {
-        self.outcome.holding.add(candidate.row.age, Verdict::Missing);
+        self.outcome.holding.add(&candidate.row, Verdict::Missing);
         let other_exchange = self.subscription.other_exchange(&event.routes);
         let is_apart = other_exchange.is_some() && self.subject.replay_queue().is_some();
         self.outcome.missing.add(table, &candidate, is_apart);

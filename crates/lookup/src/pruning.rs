@@ -1,7 +1,7 @@
 //! Keeps the rows of the events that a described consumer lacks, and prunes the consumers' inboxes.
 //!
-//! Before anything is deleted, each inbox is compared with the old rows. Pruning then stops short of the earliest event that
-//! a consumer lacks. A limit in time also works for daily partitions, and it keeps the inboxes as old as the outbox.
+//! Before anything is deleted, each inbox is compared with the rows that the run could delete. Pruning then stops short of the
+//! earliest event that a consumer lacks. A limit in time also works for daily partitions.
 //!
 //! If several relays read a table, none can reach the inboxes of another's consumers. Each therefore records how far its own
 //! comparison has got, and the others delete no later row.
@@ -15,13 +15,14 @@ use postrider_config::{Config, Consumer, build};
 use postrider_postgres::connect::sqlstate::Operation;
 use postrider_postgres::consumers::{self, Foreign};
 use postrider_postgres::preflight::recorded_relays::RecordedRelays;
+use postrider_postgres::prune::survey::{QUARANTINED_MAX, Survey};
 use postrider_postgres::{Admin, Error, Prunable, Pruned, RelayTarget, Retention, prune};
 use postrider_relay::ShellCommand;
 use postrider_terminal::table::count;
 
-use self::lacking::{Period, compare_for_pruning};
 use crate::comparison::holding::Lacking;
-use crate::consumers::{connect_inbox, described, description};
+use crate::consumers::{Described, connect_inbox, described, description};
+use crate::evidence::scan::PAGE_ROWS;
 
 /// An inbox is kept this much longer than the outbox, so that it still has every event that the next run compares.
 const INBOX_MARGIN: Duration = Duration::from_hours(48);
@@ -29,12 +30,9 @@ const INBOX_MARGIN: Duration = Duration::from_hours(48);
 /// How far another relay's comparison may be behind before that is reported. A nightly job is up to a day behind.
 const CHECK_DELAY_MAX: Duration = Duration::from_hours(48);
 
-/// Reads the times before which rows are old and before which they are compared. $1 is the retention period in seconds.
-/// A daily partition is dropped whatever the due times of its rows, so there the timers that have fired since are compared too.
-const PERIOD: &str = "
-select (extract(epoch from cutoff) * 1000000)::bigint as cutoff_us,
-  (case when to_regproc('postrider.drop_outbox_partition') is null then cutoff else now() end)::text as until
-from (select now() - $1::bigint * interval '1 second') period (cutoff)";
+/// Reads the time before which rows are old. $1 is the retention period in seconds.
+const CUTOFF: &str =
+    "select (extract(epoch from now() - $1::bigint * interval '1 second') * 1000000)::bigint";
 
 const WINDOW: &str =
     "select ceil(extract(epoch from postrider.inbox_duplicate_window($1)))::bigint as seconds";
@@ -49,11 +47,12 @@ pub struct Clearance {
 
 /// Compares each described consumer that has an inbox. With `records`, the database is told which of them hold pruning back.
 ///
-/// Call it after [`prune::Limits::read`], so that no row is deleted that was committed after the comparison began.
+/// Prune with the same `limits`, so that only the compared rows are deleted.
 pub async fn clear(
     admin: &Admin,
     config: &Config,
     target: &RelayTarget,
+    limits: &prune::Limits,
     older_than: Duration,
     records: bool,
 ) -> Result<Clearance, Error> {
@@ -69,37 +68,107 @@ pub async fn clear(
         return Ok(clearance);
     }
     let rows =
-        admin.query("read the time", Operation::Relay, PERIOD, &[&older_than.as_secs().to_string()]).await?;
-    let period = Period { until: rows[0].get("until"), cutoff_us: rows[0].get("cutoff_us") };
-    for section in &sections {
-        let name = &section.consumer.name;
-        let verify = ShellCommand::new("postrider verify").option("--consumer", name);
-        let (complete_until_us, hold, detail) =
-            match Box::pin(compare_for_pruning(admin, config, section, &period)).await {
-                Ok(Lacking { earliest_us: None, .. }) => (period.cutoff_us, None, String::new()),
-                Ok(Lacking { events, earliest_us: Some(earliest_us), .. }) => (
-                    earliest_us,
-                    Some(format!("lacks {}", count(events, "old event"))),
-                    format!("run {verify}"),
-                ),
-                Err(error) => {
-                    let cause = match error.downcast_ref() {
-                        Some(Error::Stop(problem)) => problem.to_string(),
-                        _ => format!("failed to {error:#}"),
-                    };
-                    (0, Some("could not be checked".to_owned()), cause)
-                }
-            };
-        clearance.keep_from(complete_until_us);
-        clearance.held_by.extend(hold.as_ref().map(|hold| format!("the consumer {name:?} {hold}: {detail}")));
-        if records {
-            consumers::record_hold(admin, slot, &description(section.consumer), hold.as_deref()).await?;
-            if !other_relays.is_empty() {
-                consumers::record_complete(admin, slot, name, complete_until_us).await?;
+        admin.query("read the time", Operation::Relay, CUTOFF, &[&older_than.as_secs().to_string()]).await?;
+    let cutoff_us: i64 = rows[0].get(0);
+    // A relay that is ahead of the others waits for them, because it would only compare the same rows again.
+    let own = consumers::foreign(admin, std::slice::from_ref(slot)).await?;
+    let waits_at_us = clearance.retention.kept_from_us.filter(|others_us| {
+        let is_ahead = |consumer: &Foreign| consumer.complete_until.is_some_and(|(us, _)| us > *others_us);
+        *others_us < cutoff_us && own.len() == sections.len() && own.iter().all(is_ahead)
+    });
+    clearance.keep_from(cutoff_us);
+    let compared_us = waits_at_us.unwrap_or(cutoff_us);
+    let compared = Retention { kept_from_us: Some(compared_us), ..build::retention(config, older_than) };
+    let survey = Survey::read(admin, target, &compared, limits).await?;
+    let mut unchecked = survey.unchecked.clone();
+    if unchecked.from_us.is_some() {
+        clearance.held_by.push(format!(
+            "more than {QUARANTINED_MAX} old events are in quarantine: run postrider quarantine list"
+        ));
+    }
+    let holds = Box::pin(find_holds(admin, config, &sections, &survey)).await;
+    for (section, hold) in sections.iter().zip(&holds) {
+        if let Some(Hold { from_us, what, detail }) = hold {
+            unchecked.keep_from(*from_us);
+            clearance.held_by.push(format!("the consumer {:?} {what}: {detail}", section.consumer.name));
+        }
+    }
+    if records {
+        let complete_us = [unchecked.from_us, survey.undelivered_us]
+            .into_iter()
+            .flatten()
+            .fold(compared_us, i64::min)
+            .max(0);
+        let is_news = !other_relays.is_empty() && (waits_at_us.is_none() || unchecked.from_us.is_some());
+        for (Described { consumer, .. }, hold) in sections.iter().zip(&holds) {
+            let what = hold.as_ref().map(|hold| &*hold.what);
+            consumers::record_hold(admin, slot, &description(consumer), what).await?;
+            if is_news {
+                consumers::record_complete(admin, slot, &consumer.name, complete_us).await?;
             }
         }
     }
+    clearance.retention.unchecked = unchecked;
     Ok(clearance)
+}
+
+/// Why a consumer holds pruning back.
+struct Hold {
+    /// The rows from this time on stay. It is in microseconds since the Unix epoch.
+    from_us: i64,
+    /// Completes a sentence about the consumer.
+    what: String,
+    /// The cause or the next step.
+    detail: String,
+}
+
+impl Hold {
+    fn of(section: &Described<'_>, comparison: anyhow::Result<Lacking>) -> Option<Self> {
+        match comparison {
+            Ok(Lacking { events, earliest_us, .. }) => {
+                let verify =
+                    ShellCommand::new("postrider verify").option("--consumer", &section.consumer.name);
+                let what = format!("lacks {} or more", count(events, "old event"));
+                Some(Self { from_us: earliest_us?, what, detail: format!("run {verify}") })
+            }
+            Err(error) => {
+                let detail = match error.downcast_ref() {
+                    Some(Error::Stop(problem)) => problem.to_string(),
+                    _ => format!("failed to {error:#}"),
+                };
+                Some(Self { from_us: i64::MIN, what: "could not be checked".to_owned(), detail })
+            }
+        }
+    }
+}
+
+/// Returns one element for each section. Of more than a page of rows, none is compared that is already known to stay.
+async fn find_holds(
+    admin: &Admin,
+    config: &Config,
+    sections: &[Described<'_>],
+    survey: &Survey,
+) -> Vec<Option<Hold>> {
+    let (is_large, mut holds) = (survey.rows > PAGE_ROWS, Vec::new());
+    if let Some(earliest_us) = survey.earliest_us.filter(|_| is_large) {
+        // Nothing can be deleted if any consumer lacks the earliest row.
+        for section in sections {
+            holds.push(Hold::of(
+                section,
+                lacking::sample(admin, config, section, survey, earliest_us + 1).await,
+            ));
+        }
+        if holds.iter().any(Option::is_some) {
+            return holds;
+        }
+        holds.clear();
+    }
+    for section in sections {
+        let kept_us = holds.iter().flatten().map(|hold| hold.from_us).min();
+        let before_us = kept_us.filter(|_| is_large).unwrap_or(i64::MAX);
+        holds.push(Hold::of(section, lacking::earliest(admin, config, section, survey, before_us).await));
+    }
+    holds
 }
 
 impl Clearance {
@@ -130,7 +199,7 @@ impl Clearance {
         };
         self.held_by.push(format!(
             "the consumer {name:?} of the relay {slot} {hold}: prune at least daily with that relay's configuration too, and \
-             with the same age"
+             with the same age, and resolve any old events in quarantine"
         ));
     }
 

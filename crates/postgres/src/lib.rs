@@ -70,7 +70,7 @@ pub use prune::Activity;
 pub use prune::cancellations::Remaining;
 pub use prune::delivered::DeliveredXid;
 pub use prune::inbox::Prunable;
-pub use prune::old_rows::Retention;
+pub use prune::old_rows::{Retention, Unchecked};
 pub use prune::outbox::Pruned;
 pub use quarantine::Quarantine;
 pub use quarantine::filter::Filter;

@@ -10,6 +10,7 @@ pub mod outbox;
 mod partitions;
 pub mod rehearsal;
 pub(crate) mod retry;
+pub mod survey;
 
 use tokio_postgres::types::Type;
 

@@ -66,7 +66,7 @@ impl Outcome {
     /// Counts an event, unless it is missing. The repair needs more facts about such an event, so the caller adds it to
     /// [`Self::missing`].
     pub fn count(&mut self, Candidate { row, expected }: &Candidate, verdict: Verdict, limit: usize) {
-        self.holding.add(row.age, verdict);
+        self.holding.add(row, verdict);
         let (counts, reason) = match verdict {
             Verdict::Handled => {
                 self.holding.add_handled(row.age, expected.due_us);

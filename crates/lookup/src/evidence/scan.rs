@@ -29,7 +29,7 @@ use crate::events::{OutboxRow, read_rows, row_columns, searchable_outboxes, unix
 use crate::running_relay::Outstanding;
 
 /// A page of this size makes the cost of planning and of the round trips negligible. Its payloads are not kept in memory.
-const PAGE_ROWS: i64 = 2000;
+pub(crate) const PAGE_ROWS: u64 = 2000;
 
 /// A type with a lower OID is built in. The comparison operators of other types are not on the session's `search_path`.
 const FIRST_USER_OID: u32 = 16384;
@@ -77,6 +77,8 @@ pub struct ScannedRow {
     pub event_type: Option<String>,
     /// The time that `--since` and `--until` compare, in microseconds since the Unix epoch.
     pub time_us: Option<i64>,
+    /// The time by which the row is pruned, in the same unit. It needs [`Selection::deletable`].
+    pub(crate) pruning_us: Option<i64>,
     /// When the row was written.
     pub age: Age,
 }
@@ -230,13 +232,15 @@ impl<'a> Scan<'a> {
         let nullable_us =
             |time: Option<String>| time.map_or("null::bigint".to_owned(), |time| unix_us(&time));
         let columns = format!(
-            "{} as selectable_id, ({})::text as type_text, {} as due_us, {} as inserted_us, {} as committed_us, {} as now_us",
+            "{} as selectable_id, ({})::text as type_text, {} as due_us, {} as inserted_us, {} as committed_us, {} as now_us,
+             {} as pruning_us",
             selectable_id(&table.outbox),
             table.outbox.part_value(Role::EventType),
             unix_us(&format!("case when {due} > {time} then {due} end")),
             table.outbox.inserted_us().as_deref().unwrap_or("null::bigint"),
             nullable_us(table.outbox.insert_commit_time()),
-            unix_us("now()")
+            unix_us("now()"),
+            table.conditions.pruning_us
         );
         let keep = |row: OutboxRow, result: &Row| {
             let now_us = result.get("now_us");
@@ -253,6 +257,7 @@ impl<'a> Scan<'a> {
                 id: result.get("selectable_id"),
                 event_type: result.get("type_text"),
                 time_us: result.get::<_, Option<i64>>("due_us").or(row.time_us),
+                pruning_us: result.get("pruning_us"),
                 age,
             };
             keep(&row, scanned, now_us)

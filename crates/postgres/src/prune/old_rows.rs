@@ -15,7 +15,7 @@ use crate::error::{Error, FatalProblem, Reason};
 use crate::outbox_table::Outbox;
 use crate::preflight::coverage::full_xid;
 use crate::source;
-use crate::sql::quote::{comma_list, double_quoted, literal, quoted};
+use crate::sql::quote::{comma_list, double_quoted, literal, quoted, text_array};
 use crate::sql::state::RowState::{Cancelled, Scheduled};
 use crate::sql::target::TableName;
 
@@ -24,12 +24,42 @@ use crate::sql::target::TableName;
 pub struct Retention {
     /// The minimum age of a row to delete.
     pub older_than: Duration,
-    /// A time from which rows are kept whatever their age, in microseconds since the Unix epoch.
+    /// The retention period begins at this time at the latest. It is in microseconds since the Unix epoch.
     pub kept_from_us: Option<i64>,
+    /// The old rows that stay nevertheless.
+    pub unchecked: Unchecked,
     /// The column with the event's id. Ignored if it is empty or the table lacks it.
     pub id: String,
     /// The timestamp column. If it is empty or the table lacks it, the commit timestamp is used.
     pub occurred_at: String,
+}
+
+/// The rows that are not known to have reached every described consumer.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Unchecked {
+    /// All rows from this event time on, or else from this commit time. It is in microseconds since the Unix epoch.
+    pub from_us: Option<i64>,
+    /// The rows whose events were quarantined when the run began, each as the OID of its table and its id.
+    pub(super) ids: Vec<(u32, String)>,
+    /// The OIDs of the daily partitions that have an old row which was not compared.
+    pub(super) partitions: Vec<u32>,
+}
+
+impl Unchecked {
+    /// Adds the rows from this time on.
+    pub fn keep_from(&mut self, time_us: i64) {
+        self.from_us = self.from_us.into_iter().chain([time_us]).min();
+    }
+
+    /// An SQL condition that holds if the row `o` is among [`Self::ids`].
+    pub(super) fn has_id(&self, outbox: &Outbox) -> String {
+        let ids: Vec<_> =
+            self.ids.iter().filter(|(table, _)| *table == outbox.oid).map(|(_, id)| id).collect();
+        match outbox.id_text() {
+            Some(id) if !ids.is_empty() => format!("coalesce({id} = any ({}), false)", text_array(ids)),
+            _ => "false".to_owned(),
+        }
+    }
 }
 
 const FACTS: &str = include_str!("old_rows/facts.sql");
@@ -162,6 +192,27 @@ impl Facts {
         })
     }
 
+    /// An SQL expression for the time that [`Self::old`] compares, in microseconds since the Unix epoch.
+    pub(super) fn time_us(&self, retention: &Retention) -> String {
+        let (column, unit) = (&self.column, EpochUnit::split(&retention.occurred_at).1);
+        let seconds = match (self.time.as_deref(), unit) {
+            (Some("integer" | "bigint" | "numeric" | "real" | "double precision"), Some(unit)) => {
+                format!("o.{column}::numeric / {}", unit.per_second)
+            }
+            (Some("timestamp with time zone" | "timestamp without time zone" | "date"), _) => {
+                format!("extract(epoch from o.{column})")
+            }
+            _ => "extract(epoch from pg_xact_commit_timestamp(o.xmin))".to_owned(),
+        };
+        format!("floor(least(greatest({seconds}, -9e12), 9e12) * 1000000)::bigint")
+    }
+
+    /// Hides the condition `old` from the planner unless the table is organized by it. Reading all of an index that has the
+    /// time as a later column would evict other pages.
+    pub(super) fn searchable(&self, old: &str) -> String {
+        if self.is_indexed || self.is_partitioned { old.to_owned() } else { format!("({old}) is true") }
+    }
+
     /// An SQL condition that holds if the row `o` was written before the retention period, by the best evidence that it has. An
     /// import writes rows whose event times are old.
     pub(super) fn written(&self, outbox: &Outbox, retention: &Retention) -> String {
@@ -194,9 +245,7 @@ impl Facts {
     /// With `lists_batches`, up to [`BATCHES_MAX`] further rows are each a [`Batch`] of the deletable ones.
     pub(super) fn search(&self, table: &TableName, conditions: &Conditions, lists_batches: bool) -> String {
         let Conditions { old, written, passed, quarantined } = conditions;
-        // Reading all of an index that has the time as a later column would evict other pages.
-        let old =
-            if self.is_indexed || self.is_partitioned { old.clone() } else { format!("({old}) is true") };
+        let old = self.searchable(old);
         let is_ordered = |name: &str| {
             name.starts_with("timestamp") || ["date", "integer", "bigint", "numeric"].contains(&name)
         };
@@ -373,6 +422,7 @@ mod tests {
         let retention = Retention {
             older_than: Duration::from_secs(60),
             kept_from_us: None,
+            unchecked: Unchecked::default(),
             id: "id".to_owned(),
             occurred_at: "at".to_owned(),
         };

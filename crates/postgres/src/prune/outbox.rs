@@ -16,6 +16,7 @@ use super::retry::{SETTINGS, retry_after_conflict, retry_while_locked};
 use crate::connect::admin::Admin;
 use crate::connect::sqlstate::Operation;
 use crate::error::{Error, mentions};
+use crate::outbox_table::Outbox;
 use crate::preflight::untrusted_code::Access;
 use crate::sql::quote::quoted;
 use crate::sql::target::{RelayTarget, TableName};
@@ -94,6 +95,57 @@ pub(super) async fn require_prunable_safely(
     }
 }
 
+/// An outbox table as pruning sees it.
+pub(super) struct Table {
+    pub(super) outbox: Outbox,
+    pub(super) facts: Facts,
+    /// See [`Facts::time_us`].
+    pub(super) time_us: String,
+    /// See [`Conditions::old`].
+    old: String,
+}
+
+impl Table {
+    pub(super) async fn read(
+        admin: &Admin,
+        target: &RelayTarget,
+        name: &TableName,
+        retention: &Retention,
+    ) -> Result<Self, Error> {
+        let facts = Facts::read(admin, name, retention).await?;
+        let mut columns = target.mapping.clone();
+        columns.id.column = retention.id.as_str().into();
+        let Some((facts, outbox)) = facts.zip(source::outbox(admin, name, &columns).await?) else {
+            return Err(Error::Outage(format!("inspect the outbox: there is no table {name}").into()));
+        };
+        let (outbox, time_us) = (outbox.for_target(target), facts.time_us(retention));
+        let mut old = with_due_time(&outbox, &facts, facts.old(name, retention)?);
+        if let Some(from_us) = retention.unchecked.from_us {
+            old = format!("{old} and {time_us} < {from_us}");
+        }
+        source::create_helper_functions(admin, PRUNE, &old).await?;
+        Ok(Self { outbox, facts, time_us, old })
+    }
+
+    /// Also returns the reasons why the rows that no relay has passed stay until an operator acts.
+    pub(super) async fn conditions(
+        &self,
+        admin: &Admin,
+        retention: &Retention,
+        limits: &Limits,
+    ) -> Result<(Conditions, Vec<String>), Error> {
+        let passed = limits.passed_rows(admin, &self.outbox).await?;
+        let quarantined = quarantined_rows(admin, &self.outbox, limits).await?;
+        let conditions = Conditions {
+            old: self.old.clone(),
+            written: self.facts.written(&self.outbox, retention),
+            passed: passed.condition,
+            quarantined: format!("{quarantined} or {}", retention.unchecked.has_id(&self.outbox)),
+        };
+        Ok((conditions, passed.held_by))
+    }
+}
+
 async fn prune_table(
     admin: &Admin,
     target: &RelayTarget,
@@ -103,17 +155,10 @@ async fn prune_table(
     dry_run: bool,
     on_progress: &mut (dyn FnMut(u64, u64) + Send),
 ) -> Result<Pruned, Error> {
-    let facts = Facts::read(admin, table, retention).await?;
-    let mut columns = target.mapping.clone();
-    columns.id.column = retention.id.as_str().into();
-    let Some((facts, outbox)) = facts.zip(source::outbox(admin, table, &columns).await?) else {
-        return Err(Error::Outage(format!("inspect the outbox: there is no table {table}").into()));
-    };
-    let outbox = outbox.for_target(target);
-    let old = with_due_time(&outbox, &facts, facts.old(table, retention)?);
-    source::create_helper_functions(admin, PRUNE, &old).await?;
+    let described = Table::read(admin, target, table, retention).await?;
+    let Table { outbox, facts, .. } = &described;
     let archive = match &target.archive {
-        Some(name) => Some(archive_statement(admin, &outbox, name).await?),
+        Some(name) => Some(archive_statement(admin, outbox, name).await?),
         None => None,
     };
     let mut pruned = Pruned { table: table.to_string(), ..Pruned::default() };
@@ -124,10 +169,7 @@ async fn prune_table(
             (pruned.partitions, pruned.rows) = drop_partitions(admin, target, retention).await?;
         }
     }
-    let passed = limits.passed_rows(admin, &outbox).await?;
-    let quarantined = quarantined_rows(admin, &outbox, limits).await?;
-    let conditions =
-        Conditions { old, written: facts.written(&outbox, retention), passed: passed.condition, quarantined };
+    let (conditions, held_by) = described.conditions(admin, retention, limits).await?;
     let (statement, is_deletable) = (facts.search(table, &conditions, !dry_run), conditions.is_deletable());
     let (mut done, mut checked) = (0, Instant::now());
     loop {
@@ -146,7 +188,7 @@ async fn prune_table(
                 checked = Instant::now();
             }
             let began = Instant::now();
-            let delete = facts.delete(&outbox, &batch, &is_deletable, archive.as_deref());
+            let delete = facts.delete(outbox, &batch, &is_deletable, archive.as_deref());
             let deleted = retry_while_locked(admin, PRUNE, &delete, &[]).await?;
             let rows = deleted.first().map_or(0, |row| row.get::<_, i64>("deleted").cast_unsigned());
             preflight::excuse_deletions(admin, &format!(r#"{{"{}": {rows}}}"#, batch.relation)).await?;
@@ -161,14 +203,14 @@ async fn prune_table(
         require_prunable_safely(admin, target, table, dry_run).await?;
     }
     if pruned.waiting > 0 {
-        pruned.held_by = passed.held_by;
+        pruned.held_by = held_by;
     }
     Ok(pruned)
 }
 
-/// Runs [`Facts::search`] in one server process. An index is used even if the statistics still count the rows that the
+/// Runs a query such as [`Facts::search`] in one server process. An index is used even if the statistics still count the rows that the
 /// last run has deleted.
-async fn search(admin: &Admin, statement: &str, is_indexed: bool) -> Result<Vec<Row>, Error> {
+pub(super) async fn search(admin: &Admin, statement: &str, is_indexed: bool) -> Result<Vec<Row>, Error> {
     let seqscan = if is_indexed { "; set local enable_seqscan = off" } else { "" };
     let settings = &format!("set local max_parallel_workers_per_gather = 0{seqscan}");
     retry_after_conflict(|| async move {

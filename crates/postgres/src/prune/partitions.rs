@@ -3,18 +3,23 @@
 use tokio_postgres::Row;
 
 use super::old_rows::Retention;
-use super::retry::{STATEMENT_LIMIT, retry_while_locked};
+use super::retry::{STATEMENT_LIMIT, retry_after_conflict, retry_while_locked};
 use crate::connect::admin::Admin;
 use crate::connect::client::text_parameters;
 use crate::connect::sqlstate::Operation;
 use crate::error::{Error, FatalProblem, Reason};
-use crate::sql::quote::interval_text;
+use crate::sql::quote::{comma_list, interval_text};
 use crate::sql::target::{RelayTarget, TableName};
 
-/// $3 is [`Retention::kept_from_us`], or empty.
+/// $3 is the time from which all rows are kept, in microseconds since the Unix epoch, or empty.
 const DROP_PARTITION: &str = "
 select dropped, events from postrider.drop_outbox_partition(
   greatest($1::interval, now() - (timestamptz 'epoch' + nullif($3, '')::bigint * interval '1 microsecond')), $2)";
+
+/// Returns a row if one of the relations with the OIDs $1 no longer exists.
+const IS_GONE: &str = "select from unnest($1::oid[]) kept (relation) where not exists (select from pg_class where oid = relation)";
+
+const DROP: &str = "drop a partition of the outbox";
 
 /// Returns the default partition's name and size if the outbox has daily partitions, but none for tomorrow.
 const UNPREPARED: &str = "
@@ -59,13 +64,20 @@ pub(super) async fn drop_partitions(
 ) -> Result<(Vec<String>, u64), Error> {
     let (mut names, mut rows) = (Vec::new(), 0);
     let age = interval_text(retention.older_than);
-    let kept_from = retention.kept_from_us.map_or_default(|us| us.to_string());
+    let kept_from = retention.kept_from_us.into_iter().chain(retention.unchecked.from_us).min();
+    let kept_from = kept_from.map_or_default(|us| us.max(0).to_string());
+    let unchecked = &retention.unchecked.partitions;
     loop {
         let parameters = [age.as_str(), target.slot(), &kept_from];
         let found = if target.archive.is_some() {
-            drop_empty_partition(admin, &parameters).await?
+            match drop_unless_needed(admin, &parameters, true, unchecked).await {
+                Err(error) if error.is_conflict() => Vec::new(),
+                found => found?,
+            }
+        } else if unchecked.is_empty() {
+            retry_while_locked(admin, DROP, DROP_PARTITION, &parameters).await?
         } else {
-            retry_while_locked(admin, "drop a partition of the outbox", DROP_PARTITION, &parameters).await?
+            retry_after_conflict(|| drop_unless_needed(admin, &parameters, false, unchecked)).await?
         };
         let Some((name, events)) = found.first().and_then(|row| {
             Some((
@@ -80,19 +92,27 @@ pub(super) async fn drop_partitions(
     }
 }
 
-/// Drops the next partition only if an earlier run has moved all its rows to the archive.
-async fn drop_empty_partition(admin: &Admin, parameters: &[&str]) -> Result<Vec<Row>, Error> {
-    let what = "drop an archived partition of the outbox";
-    admin.begin(what).await?;
-    let typed = text_parameters(parameters);
-    let mut found =
-        match admin.query_within(what, Operation::Relay, STATEMENT_LIMIT, DROP_PARTITION, &typed).await {
-            Err(error) if error.is_conflict() => Vec::new(),
-            found => found?,
-        };
-    found.retain(|row| row.get::<_, Option<i64>>("events") == Some(0));
-    admin.end(what, if found.is_empty() { "rollback" } else { "commit" }).await?;
-    Ok(found)
+/// Drops the next partition, but undoes that if it is among `unchecked`. With `is_archived`, an earlier run must also have
+/// moved all its rows to the archive.
+async fn drop_unless_needed(
+    admin: &Admin,
+    parameters: &[&str],
+    is_archived: bool,
+    unchecked: &[u32],
+) -> Result<Vec<Row>, Error> {
+    admin.begin(DROP).await?;
+    let attempt = async {
+        let (typed, unchecked) = (text_parameters(parameters), format!("{{{}}}", comma_list(unchecked)));
+        let mut found =
+            admin.query_within(DROP, Operation::Relay, STATEMENT_LIMIT, DROP_PARTITION, &typed).await?;
+        let is_needed = admin.exists(DROP, Operation::Relay, IS_GONE, &[&unchecked]).await?;
+        found.retain(|row| !is_needed && (!is_archived || row.get::<_, Option<i64>>("events") == Some(0)));
+        Ok::<_, Error>(found)
+    };
+    let found = attempt.await;
+    let is_dropped = found.as_ref().is_ok_and(|rows| !rows.is_empty());
+    let ended = admin.end(DROP, if is_dropped { "commit" } else { "rollback" }).await;
+    found.and_then(|rows| ended.map(|()| rows))
 }
 
 /// Returns a warning if tomorrow's rows would go to the default partition. It reads only the catalog.

@@ -8,7 +8,7 @@ use super::Driver;
 use super::database::{ADMIN, OPERATOR};
 use crate::consumer::{Delivery, Queue, take_ready};
 use crate::model::reference::Model;
-use crate::model::step::{RelayName, Route};
+use crate::model::step::{DatabaseAction, RelayName, Route, Step};
 use crate::process::{Account, WorkDir};
 
 impl Driver<'_> {
@@ -59,10 +59,15 @@ impl Driver<'_> {
         let pruned = admin.output(&["prune", "--older-than", "0s", "--yes"]).await?;
         let left = operator.expect(&["find", "--all", "--json", "--limit", "10000"]).await?;
         let left: Vec<Value> = serde_json::from_str(&left)?;
+        // A consumer holds pruning back only with a row that would otherwise be deleted.
+        let unheld = model.after(Step::Database(DatabaseAction::Prune));
+        let deletable = unheld.iter().flat_map(|model| &model.events).filter(|(_, event)| !event.has_row);
+        let deletable: Vec<_> = deletable.filter_map(|(id, _)| self.ids.get(id)).collect();
         for event in found.iter().filter(|event| event["state"] == "delivered") {
             let is_lacking = history.iter().any(|id| event["id"] == *id);
             let is_kept = left.iter().any(|other| other["id"] == event["id"] && other["in_outbox"] == true);
-            ensure!(!is_lacking || is_kept && pruned.code == Some(1), "keep the row of {event:#}: {pruned}");
+            let is_reported = pruned.code == Some(1) || !deletable.iter().any(|id| event["id"] == **id);
+            ensure!(!is_lacking || is_kept && is_reported, "keep the row of {event:#}: {pruned}");
         }
         Ok(())
     }

@@ -5,6 +5,7 @@
 
 use postrider_postgres::connect::sqlstate::Operation;
 use postrider_postgres::outbox_table::Outbox;
+use postrider_postgres::prune::survey::Deletable;
 use postrider_postgres::{Admin, Error, literal};
 use postrider_relay::Columns;
 
@@ -22,6 +23,8 @@ pub struct Selection<'a> {
     pub default_until: Option<&'a str>,
     /// Leaves out the rows that are known to have been written, and to have fallen due, before this time.
     pub sent_since: Option<&'a str>,
+    /// Leaves out the other rows of these tables.
+    pub deletable: &'a [Deletable],
 }
 
 /// SQL conditions on the row `o`.
@@ -29,6 +32,8 @@ pub(crate) struct Conditions {
     pub(crate) selected: String,
     /// The row is left out only for [`Selection::default_until`], and is not a pending timer.
     pub(crate) recent: Option<String>,
+    /// The expression [`Deletable::time_us`], or null.
+    pub(crate) pruning_us: String,
 }
 
 /// Returns the server's time if it records commit times.
@@ -71,12 +76,19 @@ impl Selection<'_> {
         let sent = format!("greatest(coalesce({}, ({time})::timestamptz), {due})", outbox.recorded_time());
         terms.extend(self.sent_since.map(|since| format!("({sent} >= {}) is not false", literal(since))));
         terms.extend(self.filter.until.as_deref().map(is_before));
+        let deletable = self.deletable.iter().find(|rows| rows.table == outbox.oid);
+        terms.extend(deletable.map(|rows| rows.condition.clone()));
+        let pruning_us = deletable.map_or("null::bigint", |rows| &rows.time_us).to_owned();
         let others = terms.join(" and ");
         let Some(is_settled) = default_until.map(is_before) else {
-            return Conditions { selected: others, recent: None };
+            return Conditions { selected: others, recent: None, pruning_us };
         };
         let recent = format!("{others} and not ({is_settled}) and ({due} <= now()) is not false");
-        Conditions { selected: format!("{others} and {is_settled}"), recent: outbox.time().map(|_| recent) }
+        Conditions {
+            selected: format!("{others} and {is_settled}"),
+            recent: outbox.time().map(|_| recent),
+            pruning_us,
+        }
     }
 }
 

@@ -10,7 +10,7 @@ use anyhow::{Context as _, bail};
 use postrider_config::{Config, Consumer, build};
 use postrider_lookup::consumers::{Described, described, description};
 use postrider_lookup::events::resolve_time;
-use postrider_lookup::pruning::lacking::{Period, compare_for_pruning};
+use postrider_lookup::pruning::lacking::compare_until;
 use postrider_postgres::connect::sqlstate::Operation;
 use postrider_postgres::consumers::{self, Description, Record};
 use postrider_postgres::preflight::{self, Intent};
@@ -133,10 +133,10 @@ impl Run<'_> {
         (before.bind, before.exchange) =
             (record.description.bindings.clone(), record.description.exchange.clone());
         let section = Described { consumer: &before, since: record.since.clone(), is_started: true };
-        let (period, began) = (self.until_now().await?, Instant::now());
+        let (now, began) = (self.now().await?, Instant::now());
         loop {
             let is_last = began.elapsed() >= CATCH_UP;
-            match compare_for_pruning(self.admin, self.config, &section, &period).await?.events {
+            match compare_until(self.admin, self.config, &section, &now).await?.events {
                 0 => return Ok(()),
                 events if is_last => bail!(
                     "it lacks {} of its present bindings, which verify and prune would no longer expect. Undo the change of \
@@ -162,8 +162,8 @@ impl Run<'_> {
             return Ok(None);
         };
         let section = Described { consumer, since: None, is_started: true };
-        let period = self.until_now().await?;
-        let start_us = match compare_for_pruning(self.admin, self.config, &section, &period).await {
+        let now = self.now().await?;
+        let start_us = match compare_until(self.admin, self.config, &section, &now).await {
             Ok(found) => {
                 found.first_handled_us.map_or(completed_us, |handled_us| handled_us.min(completed_us))
             }
@@ -176,9 +176,8 @@ impl Run<'_> {
         Ok(Some(start))
     }
 
-    async fn until_now(&self) -> anyhow::Result<Period> {
-        let until = resolve_time(self.admin, "now", 0).await?.map_err(anyhow::Error::msg)?;
-        Ok(Period { until, cutoff_us: i64::MAX })
+    async fn now(&self) -> anyhow::Result<String> {
+        resolve_time(self.admin, "now", 0).await?.map_err(anyhow::Error::msg)
     }
 
     async fn set_up_inbox(&self, consumer: &Consumer) -> anyhow::Result<Option<Admin>> {

@@ -28,7 +28,7 @@ pub(crate) async fn prune(config: &Config, args: &Prune) -> anyhow::Result<ExitC
     if args.yes {
         prune::record_time(&admin).await?;
     }
-    let clearance = pruning::clear(&admin, config, &target, args.older_than, args.yes).await?;
+    let clearance = pruning::clear(&admin, config, &target, &limits, args.older_than, args.yes).await?;
     let (mut tables, counts_only, retention) = (Vec::new(), !args.yes, &clearance.retention);
     for table in target.tables() {
         let mut progress = Progress::begin("batches deleted", 1);

@@ -194,6 +194,7 @@ impl Run<'_> {
             filter: &EventFilter { types: Vec::new(), ..filter.clone() },
             default_until: default_until.as_deref(),
             sent_since: subject.since.as_deref(),
+            deletable: &[],
         };
         let scan = Scan::begin(admin, target, selection).await?;
         check_scan(&scan)?;

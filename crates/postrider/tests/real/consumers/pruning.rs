@@ -4,7 +4,7 @@ use anyhow::{Result, ensure};
 use tempfile::TempPath;
 use testenv::consumer::Queue;
 use testenv::relay::Program;
-use testenv::{Scope, Source, eventually};
+use testenv::{Postgres, PostgresOptions, Scope, Source, eventually};
 
 use super::configured;
 use crate::support::{BINARY, LIMIT, RelayProcess, TestEnv, command, expect};
@@ -27,6 +27,8 @@ async fn lose_an_event(env: &TestEnv) -> Result<String> {
     env.backdate_writes().await?;
     let mut relay = env.start_relay().await?;
     let mut ids = Vec::new();
+    // The relay passes the rows of one transaction together.
+    env.execute("begin").await?;
     for (number, aggregate_type) in (1..).zip(["bank", "order", "order", "order"]) {
         let time = format!("now() - interval '{} days'", 20 - 2 * number);
         let emit = format!(
@@ -34,6 +36,7 @@ async fn lose_an_event(env: &TestEnv) -> Result<String> {
         );
         ids.push(env.text(&format!("select {emit}::text")).await?);
     }
+    env.execute("commit").await?;
     env.wait_messages(&ids).await?;
     env.wait_acknowledged().await?;
     relay.expect_drain().await?;
@@ -49,9 +52,10 @@ async fn handle(env: &TestEnv, id: &str) -> Result<()> {
 /// Prunes until the outbox has these rows. Another test's transaction can keep a relay from passing a row for a while.
 async fn prune_until(env: &TestEnv, job: &Program, rows: &str, code: i32) -> Result<String> {
     eventually(format!("the outbox to have the rows {rows:?}"), LIMIT, async || {
-        let (stdout, stderr) = expect(job, PRUNE, code).await?;
+        let output = command(job, PRUNE).await?;
         if env.text(ROWS).await? == rows {
-            return Ok(Some(stdout + &stderr));
+            ensure!(output.code == Some(code), "{output}");
+            return Ok(Some(output.stdout + &output.stderr));
         }
         let mut relay = env.start_relay().await?;
         env.wait_acknowledged().await?;
@@ -65,6 +69,131 @@ async fn delete_queues(env: &TestEnv) -> Result<()> {
         Queue::existing(&env.scope.amqp_url(), &(env.scope.named("billing") + suffix)).delete().await?;
     }
     Ok(())
+}
+
+/// Describes `billing` on a private server, where no other test's transaction holds the relay back.
+async fn alone(
+    test: &str,
+    is_partitioned: bool,
+    more: &str,
+) -> Result<(Postgres, TestEnv, Program, TempPath)> {
+    let server =
+        Postgres::start(PostgresOptions { fsync: false, ..PostgresOptions::for_source(Source::Wal) }).await?;
+    let env = TestEnv::uninitialized_on(&server, test).await?;
+    if is_partitioned {
+        env.execute(&expect(&env.admin, "sql outbox_partitioned", 0).await?.0).await?;
+        env.execute("select postrider.create_outbox_partitions(2, now() - interval '11 days')").await?;
+    }
+    expect(&env.admin, "init --source wal", 0).await?;
+    env.grant().await?;
+    env.backdate_writes().await?;
+    let (admin, file) = described(&env, &env.admin, &more.replace("QUEUE", &env.scope.named("billing")))?;
+    expect(&admin, "consumers apply", 0).await?;
+    Ok((server, env, admin, file))
+}
+
+/// Sends the rows that `select` gives, as an aggregate id, seconds since the midnight of ten days ago, and headers.
+async fn send_old(env: &TestEnv, select: &str) -> Result<()> {
+    let mut relay = env.start_relay().await?;
+    env.execute(&format!(
+        "insert into postrider.outbox (aggregate_type, event_type, aggregate_id, occurred_at, headers)
+         select 'order', 'placed', id, date_trunc('day', now(), 'UTC') - interval '240h' + seconds * interval '1s', headers::jsonb
+         from ({select}) given (id, seconds, headers)"
+    ))
+    .await?;
+    env.wait_acknowledged().await?;
+    relay.expect_drain().await
+}
+
+/// Records in the inbox that a consumer has handled the rows that meet `condition`.
+async fn handle_rows(env: &TestEnv, consumer: &str, condition: &str) -> Result<()> {
+    env.execute(&format!(
+        "insert into postrider.inbox (consumer, message_id, status, completed_at)
+         select '{consumer}', id, 'completed', now() from postrider.outbox where {condition} on conflict do nothing"
+    ))
+    .await
+}
+
+async fn number(env: &TestEnv, expression: &str) -> Result<u64> {
+    Ok(env.text(&format!("select ({expression})::text")).await?.parse()?)
+}
+
+/// Runs a command, and counts its searches in the inbox's primary key. A session reports them when it ends.
+async fn count_lookups(env: &TestEnv, job: &Program, line: &str, code: i32) -> Result<u64> {
+    const LOOKUPS: &str = "pg_stat_get_numscans('postrider.inbox_pkey'::regclass)";
+    let began = env.text("select clock_timestamp()::text from pg_stat_force_next_flush()").await?;
+    let before = number(env, LOOKUPS).await?;
+    expect(job, line, code).await?;
+    let sessions = format!("select count(*) from pg_stat_activity where backend_start > '{began}'");
+    eventually("the sessions to end", LIMIT, async || Ok((number(env, &sessions).await? == 0).then_some(())))
+        .await?;
+    Ok(number(env, LOOKUPS).await? - before)
+}
+
+#[tokio::test]
+async fn a_run_that_can_delete_nothing_looks_up_at_most_one_page() -> Result<()> {
+    const COUNT: &str = "select count(*) from postrider.outbox";
+    /// The searches that do not depend on the rows, such as those for the consumers' sources.
+    const OVERHEAD: u64 = 100;
+    let audit = "[[consumer]]\nname = 'audit'\nqueue = 'QUEUE_audit'\nbind = ['order.*']";
+    let (_server, env, job, _file) = alone("prune work", true, audit).await?;
+    // The last 3,000 rows have the same time, and all are in one partition.
+    send_old(&env, "select n, least(n, 2101), null from generate_series(1, 5100) n").await?;
+    handle_rows(&env, "billing", "true").await?;
+    handle_rows(&env, "audit", "aggregate_id = '5100'").await?;
+
+    let none_is_old = count_lookups(&env, &job, "prune --older-than 30d --yes", 0).await?;
+    let first_is_lacking = count_lookups(&env, &job, PRUNE, 1).await?;
+    ensure!(none_is_old.max(first_is_lacking) < OVERHEAD, "{none_is_old} and {first_is_lacking} look-ups");
+    assert_eq!(number(&env, COUNT).await?, 5100);
+
+    handle_rows(&env, "audit", "aggregate_id::integer between 1 and 2100 and aggregate_id <> '2050'").await?;
+    ensure!(count_lookups(&env, &job, PRUNE, 1).await? > 2 * 2049, "count the look-ups of the deleted rows");
+    assert_eq!(number(&env, COUNT).await?, 5100 - 2049);
+    ensure!(count_lookups(&env, &job, PRUNE, 1).await? < OVERHEAD);
+
+    handle_rows(&env, "audit", "aggregate_id = '2050'").await?;
+    count_lookups(&env, &job, PRUNE, 1).await?;
+    let lookups = count_lookups(&env, &job, PRUNE, 1).await?;
+    ensure!(lookups < 2 * 2000 + OVERHEAD, "{lookups} look-ups");
+    assert_eq!(number(&env, COUNT).await?, 3000);
+    for suffix in ["_audit", "_audit.parked"] {
+        Queue::existing(&env.scope.amqp_url(), &(env.scope.named("billing") + suffix)).delete().await?;
+    }
+    delete_queues(&env).await
+}
+
+#[tokio::test]
+async fn an_event_that_leaves_the_quarantine_during_a_run_keeps_its_row() -> Result<()> {
+    tokio::try_join!(Box::pin(release_during_run(false)), Box::pin(release_during_run(true))).map(drop)
+}
+
+async fn release_during_run(is_partitioned: bool) -> Result<()> {
+    let (_server, env, job, _file) = alone("prune released", is_partitioned, "").await?;
+    // The headers of the first event are not an object.
+    send_old(&env, "values (1, 1, '[]'), (2, 2, null)").await?;
+    assert_eq!(env.text("select state from postrider.quarantine").await?, "parked");
+    handle_rows(&env, "billing", "aggregate_id = '2'").await?;
+
+    // The run waits for this lock when it records the result of its comparison.
+    env.execute("update postrider.consumer set holds_back = 'could not be checked'").await?;
+    let blocker = env.sql().await?;
+    blocker.batch_execute("begin; select from postrider.consumer for update").await?;
+    let release = async {
+        let waiting = "select count(*) from pg_stat_activity where wait_event = 'transactionid'";
+        eventually("the run to wait", LIMIT, async || Ok((number(&env, waiting).await? > 0).then_some(())))
+            .await?;
+        env.execute("update postrider.quarantine set state = 'delivered'").await?;
+        anyhow::Ok(blocker.batch_execute("commit").await?)
+    };
+    tokio::try_join!(expect(&job, PRUNE, 0), release)?;
+    assert_eq!(env.text(ROWS).await?, "1");
+
+    ensure!(expect(&job, PRUNE, 1).await?.1.contains("lacks 1 old event"));
+    handle_rows(&env, "billing", "true").await?;
+    expect(&job, PRUNE, 0).await?;
+    assert_eq!(env.text(ROWS).await?, "");
+    delete_queues(&env).await
 }
 
 #[tokio::test]

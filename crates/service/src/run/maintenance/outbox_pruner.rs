@@ -38,7 +38,7 @@ async fn prune(context: &Context, server: &Server, older_than: Duration) -> Resu
     }
     let limits = prune::Limits::read(&admin, target, prune::delivered_xid(&admin, target).await?).await?;
     prune::record_time(&admin).await?;
-    let clearance = pruning::clear(&admin, config, target, older_than, true).await;
+    let clearance = pruning::clear(&admin, config, target, &limits, older_than, true).await;
     consumer_holds::update(context, &admin).await?;
     let clearance = clearance?;
     for reason in &clearance.held_by {
