@@ -16,7 +16,7 @@ use postrider_postgres::connect::sqlstate::Operation;
 use postrider_postgres::consumers::{self, Foreign};
 use postrider_postgres::preflight::recorded_relays::RecordedRelays;
 use postrider_postgres::prune::survey::{QUARANTINED_MAX, Survey};
-use postrider_postgres::{Admin, Error, Prunable, Pruned, RelayTarget, Retention, prune};
+use postrider_postgres::{Admin, Error, Prunable, RelayTarget, Retention, prune};
 use postrider_relay::ShellCommand;
 use postrider_terminal::table::count;
 
@@ -24,7 +24,7 @@ use crate::comparison::holding::Lacking;
 use crate::consumers::{Described, connect_inbox, described, description};
 use crate::evidence::scan::PAGE_ROWS;
 
-/// An inbox is kept this much longer than the outbox, so that it still has every event that the next run compares.
+/// An inbox is kept this much longer than the oldest outbox row. That covers a local event time and a wrong clock.
 const INBOX_MARGIN: Duration = Duration::from_hours(48);
 
 /// How far another relay's comparison may be behind before that is reported. A nightly job is up to a day behind.
@@ -203,43 +203,46 @@ impl Clearance {
         ));
     }
 
-    /// The consumers whose inboxes may be pruned once the outbox has been pruned with the results `tables`.
+    /// Returns the age from which the inboxes may be pruned, or `None` if they may not. Call it after pruning the outbox.
     ///
-    /// While an old row stays, the inboxes must keep their records of it. It would otherwise count as lacking.
-    pub fn prunable_inboxes<'a>(
+    /// While a row stays, the inboxes must keep their records of it. It would otherwise count as lacking for ever.
+    pub async fn inbox_age(
         &self,
-        config: &'a Config,
-        tables: &[Pruned],
-    ) -> impl Iterator<Item = &'a Consumer> + use<'a> {
-        let is_complete = self.held_by.is_empty() && tables.iter().all(|table| table.waiting == 0);
-        config.consumers.iter().filter(move |consumer| is_complete && consumer.has_inbox())
-    }
-
-    /// Deletes the completed rows that are older than both the consumer's duplicate window and the outbox's rows, or only
-    /// counts them if `dry_run` is set.
-    pub async fn prune_inbox(
-        &self,
-        outbox: &Admin,
-        consumer: &Consumer,
+        admin: &Admin,
+        config: &Config,
+        target: &RelayTarget,
+        limits: &prune::Limits,
         dry_run: bool,
-    ) -> anyhow::Result<u64> {
-        let prune = async {
-            let Some(inbox) = connect_inbox(consumer, outbox).await? else { return Ok(0) };
-            let rows = inbox
-                .query("read the duplicate window", Operation::CallInbox, WINDOW, &[&consumer.name])
-                .await?;
-            let window = Duration::from_secs(rows[0].get::<_, i64>("seconds").unsigned_abs());
-            let rows = Prunable {
-                older_than: window.max(self.retention.older_than + INBOX_MARGIN),
-                consumer: Some(consumer.name.clone()),
-                failed: false,
-            };
-            if dry_run {
-                prune::inbox_prunable(&inbox, &rows).await
-            } else {
-                prune::prune_inbox(&inbox, &rows, &mut |_| {}).await
-            }
-        };
-        Box::pin(prune).await.with_context(|| format!("prune the inbox of the consumer {:?}", consumer.name))
+    ) -> Result<Option<Duration>, Error> {
+        if !self.held_by.is_empty() || !config.consumers.iter().any(Consumer::has_inbox) {
+            return Ok(None);
+        }
+        let oldest =
+            Box::pin(prune::age_of_oldest_row(admin, target, &self.retention, limits, dry_run)).await?;
+        Ok(Some(oldest.max(self.retention.older_than) + INBOX_MARGIN))
     }
+}
+
+/// Deletes the completed rows that are older than both the consumer's duplicate window and `age`, or only counts them if
+/// `dry_run` is set. `age` is the result of [`Clearance::inbox_age`].
+pub async fn prune_inbox(
+    outbox: &Admin,
+    consumer: &Consumer,
+    age: Duration,
+    dry_run: bool,
+) -> anyhow::Result<u64> {
+    let prune = async {
+        let Some(inbox) = connect_inbox(consumer, outbox).await? else { return Ok(0) };
+        let rows =
+            inbox.query("read the duplicate window", Operation::CallInbox, WINDOW, &[&consumer.name]).await?;
+        let window = Duration::from_secs(rows[0].get::<_, i64>("seconds").unsigned_abs());
+        let rows =
+            Prunable { older_than: window.max(age), consumer: Some(consumer.name.clone()), failed: false };
+        if dry_run {
+            prune::inbox_prunable(&inbox, &rows).await
+        } else {
+            prune::prune_inbox(&inbox, &rows, &mut |_| {}).await
+        }
+    };
+    Box::pin(prune).await.with_context(|| format!("prune the inbox of the consumer {:?}", consumer.name))
 }

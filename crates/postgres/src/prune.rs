@@ -9,6 +9,7 @@ pub(crate) mod old_rows;
 pub mod outbox;
 mod partitions;
 pub mod rehearsal;
+mod remaining;
 pub(crate) mod retry;
 pub mod survey;
 
@@ -27,6 +28,7 @@ pub use history::{has_run, pruned_until, record_time};
 pub use inbox::{inbox_prunable, prune_inbox};
 pub use outbox::outbox_prune;
 pub use partitions::{check_partitions, oldest_partition};
+pub use remaining::age_of_oldest_row;
 
 const ACTIVITY: &str = include_str!("prune/activity.sql");
 

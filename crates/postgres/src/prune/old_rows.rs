@@ -122,7 +122,7 @@ pub(super) struct Facts {
     /// The time before which a row is old. A constant lets the planner leave out the recent partitions.
     pub(super) cutoff: String,
     /// Whether `track_commit_timestamp` is on.
-    tracks_commits: bool,
+    pub(super) tracks_commits: bool,
     /// Whether the schema has `postrider.clock` and `postrider.pruned`, which release 0.14.0 has added.
     keeps_history: bool,
     /// Whether this is the table of `sql/outbox_partitioned.sql`.

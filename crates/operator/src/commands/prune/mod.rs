@@ -3,9 +3,10 @@
 pub(crate) mod arguments;
 
 use std::process::ExitCode;
+use std::time::Duration;
 
 use postrider_config::{Config, build};
-use postrider_lookup::pruning::{self, Clearance};
+use postrider_lookup::pruning;
 use postrider_postgres::preflight::Intent;
 use postrider_postgres::{Admin, Pruned, prune};
 use postrider_terminal::progress::Progress;
@@ -59,7 +60,10 @@ pub(crate) async fn prune(config: &Config, args: &Prune) -> anyhow::Result<ExitC
             lines.join("; ")
         )));
     }
-    let has_pruned_inboxes = prune_inboxes(&admin, config, &clearance, &tables, args).await?;
+    let has_pruned_inboxes = match clearance.inbox_age(&admin, config, &target, &limits, counts_only).await? {
+        Some(age) => prune_inboxes(&admin, config, age, args).await?,
+        None => true,
+    };
     if args.output.json {
         for table in &mut tables {
             table.held_by.extend_from_slice(&clearance.held_by);
@@ -70,16 +74,10 @@ pub(crate) async fn prune(config: &Config, args: &Prune) -> anyhow::Result<ExitC
 }
 
 /// Returns false if an inbox could not be pruned.
-async fn prune_inboxes(
-    admin: &Admin,
-    config: &Config,
-    clearance: &Clearance,
-    tables: &[Pruned],
-    args: &Prune,
-) -> anyhow::Result<bool> {
+async fn prune_inboxes(admin: &Admin, config: &Config, age: Duration, args: &Prune) -> anyhow::Result<bool> {
     let mut is_done = true;
-    for consumer in clearance.prunable_inboxes(config, tables) {
-        match clearance.prune_inbox(admin, consumer, !args.yes).await {
+    for consumer in config.consumers.iter().filter(|consumer| consumer.has_inbox()) {
+        match pruning::prune_inbox(admin, consumer, age, !args.yes).await {
             Ok(rows) => {
                 let verb = if args.yes { "deleted" } else { "would delete" };
                 let line = format!("inbox of {}: {verb} {}", escape(&consumer.name), count(rows, "row"));

@@ -197,6 +197,33 @@ async fn release_during_run(is_partitioned: bool) -> Result<()> {
 }
 
 #[tokio::test]
+async fn an_inbox_keeps_its_record_of_a_row_that_remains() -> Result<()> {
+    const DAYS: &str =
+        "select round(extract(epoch from now() - min(completed_at)) / 86400) from postrider.inbox";
+    let (_server, env, job, _file) = alone("prune restored", false, "").await?;
+    send_old(&env, "select 1, -30 * 86400, null").await?;
+    // The event was handled 40 days ago, by a consumer that has been active for 63 days. As after a restore, its row seems new.
+    env.execute(
+        "insert into postrider.inbox (consumer, message_id, status, completed_at)
+         select 'billing', id::text, 'completed', occurred_at from postrider.outbox union all
+         select 'billing', 'other ' || n, 'completed', now() - n * interval '61 minutes' from generate_series(1, 1500) n;
+         delete from postrider.clock where not isfinite(at)",
+    )
+    .await?;
+    let (printed, _) = expect(&job, PRUNE, 0).await?;
+    ensure!(printed.contains("kept 1 row that may have been written"), "{printed}");
+    let days = number(&env, DAYS).await?;
+    ensure!((42..=45).contains(&days), "the inbox remembers {days} days");
+
+    env.backdate_writes().await?;
+    let (planned, _) = expect(&job, "prune --older-than 7d --dry-run", 0).await?;
+    assert_eq!(expect(&job, PRUNE, 0).await?.0, planned.replace("would delete", "deleted"));
+    assert_eq!(env.text(ROWS).await?, "");
+    ensure!(number(&env, DAYS).await? < 25);
+    delete_queues(&env).await
+}
+
+#[tokio::test]
 async fn prune_stops_at_an_event_that_a_consumer_lacks() -> Result<()> {
     tokio::try_join!(Box::pin(prune_as_operator(Source::Wal)), Box::pin(prune_as_operator(Source::Polling)))
         .map(drop)

@@ -44,16 +44,15 @@ async fn prune(context: &Context, server: &Server, older_than: Duration) -> Resu
     for reason in &clearance.held_by {
         warn!("old outbox rows are kept because {reason}");
     }
-    let mut tables = Vec::new();
     for table in target.tables() {
         let retention = &clearance.retention;
         let pruned =
             prune::outbox_prune(&admin, target, table, retention, &limits, false, &mut |_, _| {}).await?;
         log_result(&pruned);
-        tables.push(pruned);
     }
-    for consumer in clearance.prunable_inboxes(config, &tables) {
-        match clearance.prune_inbox(&admin, consumer, false).await {
+    let Some(age) = clearance.inbox_age(&admin, config, target, &limits, false).await? else { return Ok(()) };
+    for consumer in &config.consumers {
+        match pruning::prune_inbox(&admin, consumer, age, false).await {
             Ok(0) => {}
             Ok(rows) => info!(consumer = consumer.name, rows, "deleted old rows of an inbox"),
             Err(error) => warn!("failed to {error:#}"),
