@@ -34,6 +34,9 @@ use crate::inbox::{InboxState, InboxTrace, Retained};
 
 const GRACE_POLL: Duration = Duration::from_millis(250);
 
+/// The limit of [`expected::Expected::bytes`] for the events that are examined together. A page of ordinary events is below it.
+const EXAMINED_BYTES: usize = 16 << 20;
+
 /// What a comparison selects beyond its scan, and how much it keeps.
 #[derive(Clone, Copy, Default)]
 pub struct Options<'a> {
@@ -115,8 +118,17 @@ impl<'a> Comparison<'a> {
         let (wanted, rejected): (Vec<_>, Vec<_>) =
             candidates.into_iter().partition(|it| it.expected.is_wanted);
         self.add_rejected(&rejected).await?;
-        let absent = self.add_present(wanted).await?;
-        if absent.is_empty() { Ok(()) } else { self.add_absent(page, absent).await }
+        let mut absent = self.add_present(wanted).await?;
+        while !absent.is_empty() {
+            let mut bytes = 0;
+            let fitting = absent.iter().take_while(|candidate| {
+                bytes += candidate.expected.bytes;
+                bytes <= EXAMINED_BYTES
+            });
+            let events = fitting.count().max(1);
+            self.add_absent(page, absent.drain(..events).collect()).await?;
+        }
+        Ok(())
     }
 
     /// Looks for an event that the consumer has received, although the options leave it out.

@@ -1,7 +1,7 @@
 //! Decides which messages of an outbox row a consumer should get.
 
 use postrider_config::{Config, Consumer, build};
-use postrider_relay::{EventRow, MappingSettings, Message, Position, matches_topic};
+use postrider_relay::{AggregateKey, EventRow, MappingSettings, Message, Position, matches_topic};
 use sha2::{Digest as _, Sha256};
 
 use super::subject::Subject;
@@ -9,6 +9,9 @@ use crate::events::OutboxRow;
 use crate::events::mapper::RowMapper;
 use crate::evidence::scan::ScannedRow;
 use crate::routes::{self, Route};
+
+/// The memory that one header takes in a [`Route`], apart from its name and its value.
+const HEADER_BYTES: usize = 200;
 
 /// Maps rows as the relay does, and applies `--bind` and `--exchange`. It ignores `outbox.only`, because a row can have changed
 /// since it was sent.
@@ -51,6 +54,8 @@ pub(crate) struct Expected {
     pub(crate) lacks_route: bool,
     pub(crate) has_sequence_number: bool,
     pub(crate) due_us: Option<i64>,
+    /// Roughly the memory that its headers and its aggregate take while the event is examined.
+    pub(crate) bytes: usize,
 }
 
 pub(crate) struct ExpectedMessage {
@@ -120,17 +125,19 @@ impl<'a> Subscription<'a> {
         else {
             return Ok(Expected::default());
         };
-        let (first, further) = match &result {
-            Ok(mapped) => (Ok(&mapped.message), &mapped.further),
-            Err(refused) => (Err(refused), &refused.further),
+        let (first, further, aggregate) = match &result {
+            Ok(mapped) => (Ok(&mapped.message), &mapped.further, Some(&mapped.aggregate)),
+            Err(refused) => (Err(refused), &refused.further, refused.aggregate.as_ref()),
         };
+        let bytes = aggregate.map(AggregateKey::parts).map_or(0, |(kind, id)| 2 * (kind.len() + id.len()));
         let has_type =
             self.types.is_empty() || scanned.event_type.as_ref().is_some_and(|it| self.types.contains(it));
         self.unmatched_types.retain(|name| scanned.event_type.as_deref() != Some(name));
-        let (mut expected, mut rejected) = (Expected { due_us, ..Expected::default() }, Vec::new());
+        let (mut expected, mut rejected) = (Expected { due_us, bytes, ..Expected::default() }, Vec::new());
         for (at, result) in std::iter::once(first).chain(further.iter().map(Result::as_ref)).enumerate() {
             let (exchange, routing_key, id) = match result {
                 Ok(message) => {
+                    expected.bytes += message.header_table().len() + message.headers().count() * HEADER_BYTES;
                     (Some(&*message.exchange), Some(message.routing_key()), Some(message.message_id()))
                 }
                 Err(refused) => {

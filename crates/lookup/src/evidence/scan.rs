@@ -73,7 +73,7 @@ pub struct ScannedRow {
     pub key: String,
     /// The value that `--id` compares.
     pub id: Option<String>,
-    /// The value that `--type` compares.
+    /// The value that `--type` compares. It is cut after 1,024 characters, which no message can have.
     pub event_type: Option<String>,
     /// The time that `--since` and `--until` compare, in microseconds since the Unix epoch.
     pub time_us: Option<i64>,
@@ -232,7 +232,7 @@ impl<'a> Scan<'a> {
         let nullable_us =
             |time: Option<String>| time.map_or("null::bigint".to_owned(), |time| unix_us(&time));
         let columns = format!(
-            "{} as selectable_id, ({})::text as type_text, {} as due_us, {} as inserted_us, {} as committed_us, {} as now_us,
+            "{} as selectable_id, left(({})::text, 1024) as type_text, {} as due_us, {} as inserted_us, {} as committed_us, {} as now_us,
              {} as pruning_us",
             selectable_id(&table.outbox),
             table.outbox.part_value(Role::EventType),

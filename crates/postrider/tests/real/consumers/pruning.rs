@@ -224,6 +224,26 @@ async fn an_inbox_keeps_its_record_of_a_row_that_remains() -> Result<()> {
 }
 
 #[tokio::test]
+async fn lacking_events_with_many_headers_are_compared_in_bounded_memory() -> Result<()> {
+    let (_server, env, job, _file) = alone("prune headers", false, "").await?;
+    let headers = "select jsonb_object_agg('h' || n, 'v') from generate_series(1, 7000) n";
+    send_old(&env, &format!("select n, 0, ({headers}) from generate_series(1, 100) n")).await?;
+    let mut relay = env.start_relay().await?;
+    let idle = relay.usage()?.peak_rss_bytes;
+    relay.expect_drain().await?;
+
+    expect(&job.set("prune.older_than", "7d"), "consumers apply", 0).await?;
+    let (program, _file) = described(&env, &env.program.clone().set("prune.older_than", "7d"), "")?;
+    let mut relay = RelayProcess::start(&program)?;
+    relay.wait_log("lacks 100 old events", LIMIT).await?;
+    let growth = relay.usage()?.peak_rss_bytes.saturating_sub(idle);
+    println!("the comparison took {growth} bytes");
+    ensure!(growth < 40 << 20, "the comparison took {growth} bytes");
+    relay.expect_drain().await?;
+    delete_queues(&env).await
+}
+
+#[tokio::test]
 async fn prune_stops_at_an_event_that_a_consumer_lacks() -> Result<()> {
     tokio::try_join!(Box::pin(prune_as_operator(Source::Wal)), Box::pin(prune_as_operator(Source::Polling)))
         .map(drop)
