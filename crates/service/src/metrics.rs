@@ -22,10 +22,10 @@ mod list;
 use list::{
     CANARY_AGE_SECONDS, CANARY_SECONDS, CONSUMERS_HOLDING, DELIVERY_SECONDS, GAPS, HEADERS_DROPPED, HELD,
     IGNORED, IN_FLIGHT_BYTES, IN_FLIGHT_EVENTS, INFO, LAG_SECONDS, LEFT_OUT_ROWS, OLDEST_PENDING_SECONDS,
-    OLDEST_SPILLED_SECONDS, OLDEST_UNCONFIRMED_SECONDS, PENDING_EVENTS, PUBLISH_SECONDS, PUBLISHED,
-    QUARANTINE_EVENTS, QUARANTINED, READY, RECOVERIES, RETRIED, SCHEDULED_EVENTS, SCHEDULED_LATE_SECONDS,
-    SESSIONS, SLOT_LAG_BYTES, SLOT_RETAINED_BYTES, SLOT_SAFE_BYTES, SLOT_WAL_STATUS, SPANS,
-    SPILL_LIMIT_BYTES, SPILLED_BYTES, SPILLED_EVENTS, TABLE_UNREAD, UNMARKED_ROWS, UNREPORTED_EVENTS,
+    OLDEST_SPILLED_SECONDS, OLDEST_UNCONFIRMED_SECONDS, PENDING_EVENTS, PRUNING_STOPPED, PUBLISH_SECONDS,
+    PUBLISHED, QUARANTINE_EVENTS, QUARANTINED, READY, RECOVERIES, RETRIED, SCHEDULED_EVENTS,
+    SCHEDULED_LATE_SECONDS, SESSIONS, SLOT_LAG_BYTES, SLOT_RETAINED_BYTES, SLOT_SAFE_BYTES, SLOT_WAL_STATUS,
+    SPANS, SPILL_LIMIT_BYTES, SPILLED_BYTES, SPILLED_EVENTS, TABLE_UNREAD, UNMARKED_ROWS, UNREPORTED_EVENTS,
     UNROUTED,
 };
 pub use list::{Kind, METRICS, Metric};
@@ -185,6 +185,10 @@ impl Metrics {
         self.set_gauge(&CONSUMERS_HOLDING, &[], float(consumers as u64));
     }
 
+    pub(crate) fn set_pruning_stopped(&self, is_stopped: bool) {
+        self.set_gauge(&PRUNING_STOPPED, &[], f64::from(is_stopped));
+    }
+
     pub(crate) fn set_unmarked_rows(&self, rows: u64) {
         self.set_gauge(&UNMARKED_ROWS, &[], float(rows));
     }
@@ -284,6 +288,7 @@ impl Metrics {
     /// Starts the counters, and the gauges without labels, at zero.
     fn register_series(&self) {
         self.set_consumers_holding(0);
+        self.set_pruning_stopped(false);
         for metric in [&PUBLISHED, &UNROUTED, &HEADERS_DROPPED, &RECOVERIES, &LEFT_OUT_ROWS] {
             self.counter(metric, &[]).absolute(0);
         }

@@ -551,19 +551,28 @@ tests:
               runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postriderrowsleftout
       - {alertname: PostriderRowsLeftOut, eval_time: 46m, exp_alerts: []}
 
-  - name: a consumer holds pruning back for a while
+  - name: pruning fails or a consumer holds it back for a while
     interval: 1m
     input_series:
       - {series: 'postrider_consumers_holding_pruning{slot="held"}', values: "1x10 0x10"}
+      - {series: 'postrider_pruning_stopped{slot="held"}', values: "0x5 1x4 0x10"}
+      - {series: 'postrider_consumers_holding_pruning{slot="failed"}', values: "0x20"}
+      - {series: 'postrider_pruning_stopped{slot="failed"}', values: "1x10 0x10"}
       - {series: 'postrider_consumers_holding_pruning{slot="free"}', values: "0x20"}
+      - {series: 'postrider_pruning_stopped{slot="free"}', values: "0x20"}
     alert_rule_test:
       - alertname: PostriderPruningHeldBack
         eval_time: 8m
         exp_alerts:
           - exp_labels: {severity: warning, slot: held}
             exp_annotations:
-              summary: "A consumer of slot held holds pruning back"
-              description: "A consumer lacks old events or cannot be checked, so the outbox grows. Run postrider verify."
+              summary: "Pruning has stopped for slot held"
+              description: "The last attempt to prune failed or was held back, so the outbox or an inbox grows. Run postrider prune with --dry-run, and see the relay's log."
+              runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postriderpruningheldback
+          - exp_labels: {severity: warning, slot: failed}
+            exp_annotations:
+              summary: "Pruning has stopped for slot failed"
+              description: "The last attempt to prune failed or was held back, so the outbox or an inbox grows. Run postrider prune with --dry-run, and see the relay's log."
               runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postriderpruningheldback
       - {alertname: PostriderPruningHeldBack, eval_time: 15m, exp_alerts: []}
 

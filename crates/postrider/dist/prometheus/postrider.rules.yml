@@ -311,15 +311,15 @@ groups:
       - alert: PostriderPruningHeldBack
         expr: |
           max by (cluster, namespace, job, database, slot) (
-            (postrider_consumers_holding_pruning > 0)
+            (postrider_pruning_stopped > 0 or postrider_consumers_holding_pruning > 0)
               * on (cluster, namespace, job, instance, slot) group_left (database) relay:postrider_info:group
           )
         for: 5m
         labels:
           severity: warning
         annotations:
-          summary: "A consumer of slot {{ $labels.slot }}{{ with $labels.database }} in {{ . }}{{ end }} holds pruning back"
-          description: "A consumer lacks old events or cannot be checked, so the outbox grows. Run postrider verify."
+          summary: "Pruning has stopped for slot {{ $labels.slot }}{{ with $labels.database }} in {{ . }}{{ end }}"
+          description: "The last attempt to prune failed or was held back, so the outbox or an inbox grows. Run postrider prune with --dry-run, and see the relay's log."
           runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postriderpruningheldback
 
       - alert: PostriderStandbyMissing

@@ -173,6 +173,11 @@ declare_metrics! {
         &[],
         "Described consumers that held back the last attempt to prune, because they lack old events or could not be checked.",
     );
+    PRUNING_STOPPED = gauge(
+        "postrider_pruning_stopped",
+        &[],
+        "1 if the relay's last attempt to prune failed, or kept old rows until an operator acts, and otherwise 0.",
+    );
     CANARY_SECONDS = histogram(
         "postrider_canary_seconds",
         &[0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 300.0],

@@ -67,6 +67,8 @@ struct Context {
     metrics: Arc<Metrics>,
     pruning: Pruning,
     next_prune: Cell<Instant>,
+    /// Whether the last attempt to prune failed or was held back.
+    is_pruning_stopped: Cell<bool>,
     /// The number of quarantined events according to the state machine; `None` until the session has loaded it.
     quarantine_total: watch::Sender<Option<u64>>,
 }
@@ -90,6 +92,7 @@ impl Maintenance {
             metrics: Arc::clone(metrics),
             pruning,
             next_prune,
+            is_pruning_stopped: Cell::new(false),
             quarantine_total,
         };
         Self {
@@ -120,6 +123,7 @@ impl Maintenance {
         self.context.quarantine_total.send_replace(None);
         self.marker.report(None);
         self.context.metrics.set_consumers_holding(0);
+        self.context.metrics.set_pruning_stopped(false);
     }
 
     pub(super) fn set_quarantine_total(&self, events: u64) {

@@ -94,6 +94,7 @@ const ROWS: &[(&str, &[Panel])] = &[
             Panel("Delivered rows that are not marked yet", Unit::Number, &["postrider_unmarked_rows"]),
             Panel("Rows that are left out", Unit::Count, &["postrider_left_out_rows_total"]),
             Panel("Consumers that hold pruning back", Unit::Number, &["postrider_consumers_holding_pruning"]),
+            Panel("Pruning has stopped", Unit::Number, &["postrider_pruning_stopped"]),
         ],
     ),
     (

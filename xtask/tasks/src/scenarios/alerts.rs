@@ -38,7 +38,7 @@ const TESTED_ELSEWHERE: [&str; 5] = [
     "PostriderQueueBehind",
     // These relays mark no rows. The tests of marking check its counter.
     "PostriderRowsLeftOut",
-    // These relays have no described consumers. The tests of pruning check its gauge.
+    // These relays have no described consumers. The tests of pruning check its gauges.
     "PostriderPruningHeldBack",
 ];
 const RULES: &str = "crates/postrider/dist/prometheus/postrider.rules.yml";

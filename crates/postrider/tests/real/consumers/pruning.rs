@@ -312,6 +312,10 @@ async fn prune_waits_for_the_consumer_of_another_relay() -> Result<()> {
 
     env.execute("update postrider.consumer set complete_until = now() - interval '10 days'").await?;
     ensure!(expect(&other, PRUNE, 1).await?.1.contains("only for rows that are 10 days old"));
+    let mut relay = RelayProcess::start(&other.set("prune.older_than", "7d"))?;
+    relay.wait_log("only for rows that are 10 days old", LIMIT).await?;
+    relay.wait_metric("postrider_pruning_stopped", &[], 1.0).await?;
+    relay.expect_drain().await?;
     delete_queues(&env).await
 }
 
@@ -337,11 +341,13 @@ async fn a_relay_keeps_the_partition_of_an_event_that_a_consumer_lacks() -> Resu
     let mut relay = RelayProcess::start(&program)?;
     relay.wait_ready(LIMIT).await?;
     relay.wait_metric("postrider_consumers_holding_pruning", &[], 1.0).await?;
+    relay.wait_metric("postrider_pruning_stopped", &[], 1.0).await?;
     wait_rows("3 4").await?;
     relay.wait_log("lacks 1 old event", LIMIT).await?;
     handle(&env, &lost).await?;
     wait_rows("").await?;
     relay.wait_metric("postrider_consumers_holding_pruning", &[], 0.0).await?;
+    relay.wait_metric("postrider_pruning_stopped", &[], 0.0).await?;
     relay.expect_drain().await?;
 
     let mut relay = RelayProcess::start(&pruning(&env.program))?;

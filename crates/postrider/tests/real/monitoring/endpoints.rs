@@ -6,7 +6,7 @@ use serde_json::Value;
 use crate::support::{LIMIT, RelayProcess, TestEnv, expect};
 
 /// Every metric that the relay exports, sorted.
-const METRICS: [&str; 39] = [
+const METRICS: [&str; 40] = [
     "postrider_canary_age_seconds",
     "postrider_canary_seconds",
     "postrider_consumers_holding_pruning",
@@ -28,6 +28,7 @@ const METRICS: [&str; 39] = [
     "postrider_oldest_spilled_seconds",
     "postrider_oldest_unconfirmed_seconds",
     "postrider_pending_events",
+    "postrider_pruning_stopped",
     "postrider_publish_seconds",
     "postrider_quarantine_events",
     "postrider_ready",

@@ -221,6 +221,7 @@ async fn scheduled_pruning_starts_once_privileges_are_granted() -> Result<()> {
     // A missing privilege causes only a warning.
     let grant = &env.with_roles("grant select, update, delete on postrider.outbox to RELAY_ROLE");
     relay.wait_log(grant, LIMIT).await?;
+    relay.wait_metric("postrider_pruning_stopped", &[], 1.0).await?;
     relay.wait_ready(LIMIT).await?;
     env.execute(grant).await?;
     let pruned = eventually("the old row to be deleted", LIMIT, async || {
@@ -228,6 +229,7 @@ async fn scheduled_pruning_starts_once_privileges_are_granted() -> Result<()> {
     });
     pruned.await.with_context(|| relay.log_text())?;
     relay.wait_log("deleted rows of the outbox older than prune.older_than", LIMIT).await?;
+    relay.wait_metric("postrider_pruning_stopped", &[], 0.0).await?;
     relay.expect_drain().await
 }
 

@@ -11,26 +11,31 @@ use super::{Context, Pruning, consumer_holds};
 
 /// Prunes every `prune.every_s` if `prune.older_than` is set. The next session repeats a cancelled run at once.
 pub(super) async fn run(context: &Context, server: &Server) {
-    let Context { config, next_prune, .. } = context;
+    let Context { config, metrics, next_prune, is_pruning_stopped, .. } = context;
     let Some(older_than) = config.prune.older_than.filter(|_| context.pruning == Pruning::AsConfigured)
     else {
         return;
     };
     loop {
+        metrics.set_pruning_stopped(is_pruning_stopped.get());
         sleep_until(next_prune.get()).await;
         match Box::pin(prune(context, server, older_than)).await {
-            Ok(()) => {}
+            Ok(is_complete) => is_pruning_stopped.set(!is_complete),
             // The error describes an interrupted backfill, but this relay is still sending the backfill.
             Err(Error::Stop(problem)) if problem.reason == Reason::ExistingRows => {
                 debug!("the outbox is not pruned during a backfill or a recovery");
             }
-            Err(error) => warn!("could not prune the outbox, retrying after prune.every_s: {error}"),
+            Err(error) => {
+                warn!("could not prune the outbox, retrying after prune.every_s: {error}");
+                is_pruning_stopped.set(true);
+            }
         }
         next_prune.set(Instant::now() + config.prune.every);
     }
 }
 
-async fn prune(context: &Context, server: &Server, older_than: Duration) -> Result<(), Error> {
+/// Returns false if old rows of the outbox or of an inbox stay until an operator acts.
+async fn prune(context: &Context, server: &Server, older_than: Duration) -> Result<bool, Error> {
     let Context { config, target, .. } = context;
     let admin = Admin::connect(server).await?;
     for problem in preflight::check_event_times(&admin, target).await? {
@@ -44,21 +49,28 @@ async fn prune(context: &Context, server: &Server, older_than: Duration) -> Resu
     for reason in &clearance.held_by {
         warn!("old outbox rows are kept because {reason}");
     }
+    let mut is_complete = clearance.held_by.is_empty();
     for table in target.tables() {
         let retention = &clearance.retention;
         let pruned =
             prune::outbox_prune(&admin, target, table, retention, &limits, false, &mut |_, _| {}).await?;
         log_result(&pruned);
+        is_complete &= pruned.held_by.is_empty();
     }
-    let Some(age) = clearance.inbox_age(&admin, config, target, &limits, false).await? else { return Ok(()) };
+    let Some(age) = clearance.inbox_age(&admin, config, target, &limits, false).await? else {
+        return Ok(is_complete);
+    };
     for consumer in &config.consumers {
         match pruning::prune_inbox(&admin, consumer, age, false).await {
             Ok(0) => {}
             Ok(rows) => info!(consumer = consumer.name, rows, "deleted old rows of an inbox"),
-            Err(error) => warn!("failed to {error:#}"),
+            Err(error) => {
+                warn!("failed to {error:#}");
+                is_complete = false;
+            }
         }
     }
-    Ok(())
+    Ok(is_complete)
 }
 
 fn log_result(Pruned { table, rows, partitions, waiting, quarantined, recent, held_by }: &Pruned) {
