@@ -48,6 +48,8 @@
 --     is_written     true once a table that is not read is known to have had a row
 --   mapping     a hash of the settings with which the latest relay builds messages
 --   without_snapshot  the slot's restart_lsn when a gap was last recorded because decoding lacked its snapshot
+--   has_restored_gaps  present if gaps were open when a check first found the record in another cluster or table. store_gaps
+--               removes it when all gaps are closed.
 --   deletions, repaired  see "Deleted rows" below
 --   is_failover_slot  whether the slot had the failover flag when it was last checked; absent before PostgreSQL 17
 --
@@ -798,8 +800,9 @@ comment on function postrider.recorded_gaps is 'Internal: returns the recorded g
 -- on the slot's row.
 create or replace function postrider.store_gaps(slot_name text, gaps jsonb) returns void
 language sql set search_path = pg_catalog, pg_temp as $$
-    update postrider.relay set (gap_from, gap_to, gap_details) = (
-        select min(m."from")::text::xid8, max(m."to")::text::xid8, jsonb_agg(jsonb_strip_nulls(to_jsonb(m)))
+    update postrider.relay set (gap_from, gap_to, gap_details, coverage) = (
+        select min(m."from")::text::xid8, max(m."to")::text::xid8, jsonb_agg(jsonb_strip_nulls(to_jsonb(m))),
+            case when count(*) = 0 then coverage - 'has_restored_gaps' else coverage end
         from (
             select g.relation, g."table", g.cause, min(g."from") as "from",
                 max(coalesce(g."to", pg_current_xact_id()::text::bigint)) as "to",
@@ -997,6 +1000,7 @@ comment on function postrider.excuse_deletions is
 --              stored when the table is read again or removed.
 --   tables     the life cycles, without those of listed tables that the relay reads as usual
 --   former, mapping, is_failover_slot  as in the record
+--   has_restored_gaps  whether the gaps have been open since the database was restored
 --   repaired   the result of repaired_gaps
 --   relations  {oid, root, table, name, problem} for each observed relation; root is true for an outbox table
 --   children   the names of inheritance children that are not outbox tables
@@ -1018,9 +1022,11 @@ begin
         coalesce(confirmed_xid::text::bigint, 0) as checkpoint_xid,
         case when source <> 'polling' then coalesce(publication_name,
             (select pubname::text from pg_publication where oid = publication_oid::oid), publication) end as publication,
-        (select c.system_identifier::text from pg_control_system() c) as this_cluster,
-        'postrider.relay'::regclass::oid as this_home
-    into relay from postrider.relay where slot = slot_name;
+        this_cluster, this_home,
+        (coverage ->> 'cluster' <> this_cluster or coverage -> 'home' <> to_jsonb(this_home)) is true as is_foreign
+    into relay from postrider.relay,
+        (select c.system_identifier::text, 'postrider.relay'::regclass::oid from pg_control_system() c) here (this_cluster, this_home)
+    where slot = slot_name;
     if not found then
         return null;
     end if;
@@ -1301,6 +1307,8 @@ begin
     update postrider.relay r
     set coverage = coalesce(r.coverage, '{}') || jsonb_build_object('cluster', relay.this_cluster, 'home', relay.this_home,
         'relations', outcome.relations, 'former', outcome.former, 'tables', outcome.life_cycles)
+        -- This statement overwrites the only other evidence of a restore.
+        || case when relay.is_foreign and r.gap_from is not null then '{"has_restored_gaps": true}'::jsonb else '{}' end
     where r.slot = relay.slot;
     return postrider.recorded_gaps(relay.slot);
 end
@@ -1338,6 +1346,7 @@ begin
             where value ->> 'state' <> 'active' or value ? 'unread_from' or key <> all (observed.tables)),
         'mapping', relay.coverage -> 'mapping',
         'is_failover_slot', relay.coverage -> 'is_failover_slot',
+        'has_restored_gaps', gaps <> '[]' and (relay.is_foreign or relay.coverage ? 'has_restored_gaps') is true,
         'repaired', postrider.repaired_gaps(relay.coverage),
         'gaps', postrider.named_gaps(gaps),
         'growing_gaps', postrider.named_gaps(growing_gaps),

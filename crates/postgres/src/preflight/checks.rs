@@ -430,8 +430,13 @@ impl Inspection {
             return Ok(());
         }
         let what = format!("{} has a gap ({})", self.source_name(target), Vec::from_iter(causes).join("; "));
-        let why = "some events may not have been sent, and prune keeps their rows; postrider recover sends them from \
-            the table, and postrider recover --dismiss --yes accepts their loss";
+        let why = if self.coverage.as_ref().is_some_and(|coverage| coverage.has_restored_gaps) {
+            "the database was restored or copied, so the gap may include every row, and the relay does not recover it by \
+            itself; postrider recover sends those rows, and postrider recover --dismiss --yes gives them up"
+        } else {
+            "some events may not have been sent, and prune keeps their rows; postrider recover sends them from \
+            the table, and postrider recover --dismiss --yes accepts their loss"
+        };
         Err(FatalProblem::new(Reason::ExistingRows, what, why).fix(RECOVER))
     }
 

@@ -38,6 +38,9 @@ pub struct Coverage {
     /// The recorded gaps, and those that this comparison found.
     #[serde(deserialize_with = "without_growing_gaps")]
     pub(crate) gaps: Vec<Gap>,
+    /// Whether the gaps have been open since the database was restored from a dump. They may then include every row.
+    #[serde(default)]
+    pub has_restored_gaps: bool,
     /// `None` on the schema of an earlier release.
     repaired: Option<Vec<Repaired>>,
     /// Whether the slot had the failover flag when it was last checked, if that is recorded.

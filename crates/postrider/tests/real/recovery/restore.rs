@@ -101,8 +101,83 @@ async fn stored_events_stay_ahead_of_new_ones_after_a_restore() -> Result<()> {
     restore_and_continue(Source::Wal, "recover").await
 }
 
+/// Moves the test to a dump of its database, which replaces any database of that name on `server`.
+async fn restore_into(env: &mut TestEnv, server: &Postgres) -> Result<()> {
+    let drop = format!("drop database if exists {} (force)", env.name());
+    server.connect("postgres").await?.batch_execute(&drop).await?;
+    server.create_database(env.name()).await?;
+    env.dump_into(server, &[]).await?;
+    move_to(env, server).await
+}
+
+/// Restores an outbox with a skipped, a delivered and a missed event, runs `command`, and starts the relay.
+async fn restore_and_start(source: Source, command: &str, is_same_cluster: bool) -> Result<()> {
+    let (old, new) = tokio::try_join!(start_server(), start_server())?;
+    let mut env = TestEnv::uninitialized_on(&old, "restored gap").await?;
+    env.execute(postrider_postgres::SCHEMA_SQL).await?;
+    env.write_event().await?;
+    expect(&env.admin, &format!("init --source {source} --existing skip"), 0).await?;
+    env.grant().await?;
+    env.expect_delivery().await?;
+    let name = env.name().to_owned();
+    let hide = async |env: &TestEnv| {
+        let [hide, show] = match source {
+            Source::Wal => {
+                ["drop", "add"].map(|verb| format!("alter publication {name} {verb} table postrider.outbox"))
+            }
+            Source::Polling => ["disable", "enable always"]
+                .map(|verb| format!("alter table postrider.outbox {verb} trigger postrider_capture_{name}")),
+        };
+        env.execute(&hide).await?;
+        let id = env.write_event().await?;
+        env.execute(&show).await?;
+        anyhow::Ok(id)
+    };
+    // With polling, a restore opens no gap, but widens an open one to all rows.
+    let missed = hide(&env).await?;
+    expect(&env.admin, "init", 0).await?;
+    env.wait_slot_free().await?;
+    restore_into(&mut env, &new).await?;
+    if is_same_cluster {
+        restore_into(&mut env, &old).await?;
+    }
+
+    expect(&env.admin, command, 0).await?;
+    let mut relay = env.start_relay().await?;
+    let id = env.write_event().await?;
+    assert_eq!(env.next_message().await?.message_id(), id, "{}", relay.log_text());
+    relay.wait_log("the relay does not recover it by itself", LIMIT).await?;
+    relay.expect_drain().await?;
+    env.expect_empty_queue().await?;
+
+    if command == "init" {
+        env.recover_after_deletions().await?;
+        env.wait_message(&missed).await?;
+    } else {
+        expect(&env.admin, "recover --dismiss --yes", 0).await?;
+    }
+    let later = hide(&env).await?;
+    let mut relay = env.start_relay().await?;
+    env.wait_message(&later).await?;
+    relay.expect_drain().await
+}
+
+#[tokio::test]
+async fn the_relay_leaves_the_rows_of_a_restored_dump_to_an_operator() -> Result<()> {
+    tokio::try_join!(
+        Box::pin(restore_and_start(Source::Wal, "init", false)),
+        Box::pin(restore_and_start(Source::Polling, "init", false)),
+    )
+    .map(drop)
+}
+
 mod extended {
     use super::*;
+
+    #[tokio::test]
+    async fn a_new_slot_does_not_resend_a_dump_of_its_own_cluster() -> Result<()> {
+        restore_and_start(Source::Wal, "slot create", true).await
+    }
 
     #[tokio::test]
     async fn a_restored_database_can_switch_to_polling() -> Result<()> {

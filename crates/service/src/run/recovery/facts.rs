@@ -83,6 +83,8 @@ pub(crate) struct Gaps {
     pub(crate) end: Option<u64>,
     pub(crate) has_replaced_slot: bool,
     pub(crate) has_added_table: bool,
+    /// They have been open since the database was restored from a dump.
+    pub(crate) are_restored: bool,
 }
 
 /// What further queries and the process's memory add to an inspection. The default adds nothing.
@@ -171,6 +173,7 @@ impl Facts {
                 end,
                 has_replaced_slot: has(GapCause::SlotReplaced),
                 has_added_table: has(GapCause::TableAdded),
+                are_restored: inspection.coverage.as_ref().is_some_and(|coverage| coverage.has_restored_gaps),
             }),
             has_checkpoint: !evidence.is_restored
                 && matches!(DeliveredBefore::of(inspection, Duration::MAX), DeliveredBefore::Transaction(_)),

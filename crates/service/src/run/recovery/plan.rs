@@ -15,7 +15,8 @@
 //! | A slot that another client moved | record a gap, stop | adopt with a gap | keep it, copy | stop |
 //! | A missing or replaced publication | stop | stop | keep a readable slot, copy | stop if the slot is readable |
 //! | Copied rows that are unsent | stop | send, close their gaps | the same | stop |
-//! | A gap | stream | measure, copy | copy | stop |
+//! | A gap of a restored database or an added table | stream | stream | copy | stop |
+//! | Another gap | stream | measure, copy | copy | stop |
 //! | Nothing wrong | stream | stream | done | switch |
 //!
 //! A recovery takes an advisory lock before its first change, and stands by while another process has the slot. An
@@ -149,8 +150,9 @@ enum Automation {
     Off,
     /// A recovery has failed recently. The relay streams and sends copied rows, but neither begins nor finishes a recovery.
     Paused,
-    /// The present recovery is left to an operator, because it is excessive or includes the history of an added table. Or
-    /// its rest waits for open transactions. The relay sends rows that are already copied, and closes their gaps.
+    /// The present recovery is left to an operator, because it is excessive or includes the history of an added table or
+    /// a restored database. Or its rest waits for open transactions. The relay sends rows that are already copied, and closes
+    /// their gaps.
     Declined,
     /// The relay may also begin a recovery.
     Allowed,
@@ -216,7 +218,7 @@ impl Known {
             Automation::Off
         } else if !self.may_recover(policy, facts.at) {
             Automation::Paused
-        } else if facts.gaps.is_some_and(|gaps| gaps.has_added_table)
+        } else if facts.gaps.is_some_and(|gaps| gaps.has_added_table || gaps.are_restored)
             || self.excessive == Some((facts.problem, facts.gaps))
             || self.awaits_transactions(facts)
         {

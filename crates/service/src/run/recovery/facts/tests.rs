@@ -44,7 +44,8 @@ fn an_inspection_and_its_evidence_give_the_facts() {
     let assessed = |continuity| Evidence { continuity: Some(continuity), ..none() };
     let (no_slot, moved) = (("/slot", Value::Null), ("/slot/confirmed_flush_lsn", json!("0/101")));
     let (foreign, promoted) = (("/slot/plugin", json!("wal2json")), ("/timeline", json!(2)));
-    let gaps = Some(Gaps { end: Some(9), has_replaced_slot: true, has_added_table: false });
+    let gaps =
+        Some(Gaps { end: Some(9), has_replaced_slot: true, has_added_table: false, are_restored: false });
     let cases = [
         (vec![], none(), healthy),
         (vec![no_slot.clone()], none(), broken(Slot::Missing, Reason::NoSlot)),

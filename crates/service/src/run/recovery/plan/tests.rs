@@ -7,7 +7,7 @@ use crate::run::recovery::{Database, drive};
 const RUN: Policy = Policy::Run { source: Source::Wal, auto: false };
 const AUTO: Policy = Policy::Run { source: Source::Wal, auto: true };
 const TO_POLLING: Policy = Policy::Switch(Source::Polling);
-const GAP: Gaps = Gaps { end: Some(7), has_replaced_slot: true, has_added_table: false };
+const GAP: Gaps = Gaps { end: Some(7), has_replaced_slot: true, has_added_table: false, are_restored: false };
 
 /// A database that performs steps on its facts. The process crashes after `steps_left` of them.
 struct Model {
@@ -93,6 +93,7 @@ fn each_situation_takes_its_steps() {
         (gap, Policy::Recover, &[Lock, in_place, Done]),
         (held(gap, reader), Policy::Recover, &[StandBy(reader)]),
         (Facts { gaps: Some(Gaps { has_added_table: true, ..GAP }), ..gap }, AUTO, &[Stream]),
+        (Facts { gaps: Some(Gaps { are_restored: true, ..GAP }), ..gap }, AUTO, &[Stream]),
         (Facts { backfill: Some(Backfill::Unsent), ..gap }, RUN, &[Stop]),
         (Facts { backfill: Some(Backfill::Sent), ..gap }, AUTO, &[Lock, FinishBackfill, Stream]),
         (missing, RUN, &[Stop]),
