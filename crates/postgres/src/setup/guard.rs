@@ -28,7 +28,9 @@ const NAME_BYTES_MAX: usize = 63;
 enum State {
     NoTable,
     Missing,
-    /// It compares other columns than the configuration maps.
+    /// It lacks a mapped column, or exempts rows by a filter that is no longer configured.
+    Incomplete,
+    /// It differs from the configuration in another way, and misses no change.
     Outdated,
     /// An administrator has turned it off, which `init` respects.
     Disabled,
@@ -94,6 +96,8 @@ async fn describe(
             State::Disabled
         } else if holds("has_arguments") {
             State::Current
+        } else if holds("misses_changes") {
+            State::Incomplete
         } else {
             State::Outdated
         };
@@ -142,7 +146,7 @@ pub async fn plan(admin: &Admin, target: &RelayTarget) -> Result<Vec<Planned>, E
 pub(super) async fn working(admin: &Admin, target: &RelayTarget) -> Result<Vec<Planned>, Error> {
     let columns = arguments(target);
     let mut guards = describe(admin, target.slot(), target.tables(), &columns).await?;
-    guards.retain(|guard| matches!(guard.state, State::Current | State::Outdated));
+    guards.retain(|guard| matches!(guard.state, State::Current | State::Outdated | State::Incomplete));
     Ok(guards.iter().map(|guard| guard.step(target.slot(), &columns)).collect())
 }
 
@@ -168,10 +172,13 @@ pub async fn problems(admin: &Admin, target: &RelayTarget) -> Result<Vec<FatalPr
         return Ok(Vec::new());
     }
     let [on_update, on_insert] = trigger_names(target.slot());
-    let guards = describe(admin, target.slot(), target.tables(), &[]).await?;
+    let guards = describe(admin, target.slot(), target.tables(), &arguments(target)).await?;
     let problems = guards.into_iter().filter_map(|Guard { table, state, .. }| {
         let (what, fix) = match state {
             State::Missing => (format!("{table} has no guard"), INIT.to_owned()),
+            State::Incomplete => {
+                (format!("the guard of {table} was created for other columns or filters"), INIT.to_owned())
+            }
             State::Disabled => (
                 format!("the guard of {table} is disabled"),
                 format!("alter table {table} enable trigger {on_update}, enable trigger {on_insert}"),

@@ -343,7 +343,8 @@ findings! {
      As a warning: a mark writes UTC to such a column, while the application uses local time."
     "The printed `alter table`"
 132 NoGuard "guard_missing" "warning"
-    "An outbox table lacks its [guard](writing-events.md#with-an-orm), so a transaction can change an event after inserting it."
+    "An outbox table lacks its [guard](writing-events.md#with-an-orm), or has one for other columns or filters, so a transaction \
+     can change an event after inserting it."
     "`postrider init`, as the table's owner. If the guard is disabled, `alter table … enable trigger`."
 133 DeadBinding "binding_never_matches" "error"
     "A binding has `*` or `#` where its exchange takes them literally, so its queue gets no events through it."

@@ -1,5 +1,6 @@
 -- Describes each table of the schemas $1 and the names $2, and each other table that has the trigger $3 or $4. The first of those
--- is current if it has the arguments $5. A listed table need not exist.
+-- is current if it has the arguments $5. It misses changes if it lacks one of them that is a column of the table, or if it has a
+-- filter that is not among them. A listed table need not exist.
 with listed (schema, name) as (
     select * from unnest($1::text[], $2::text[])
 ), triggers as materialized (
@@ -20,5 +21,14 @@ select schema::text, name::text, is_listed, oid is not null as exists,
     exists (select from triggers where tgrelid = tables.oid and tgenabled not in ('O', 'A')) as is_disabled,
     exists (select from triggers where tgrelid = tables.oid and tgname = $3::text and tgargs = (
         select string_agg(convert_to(argument, current_setting('server_encoding')) || decode('00', 'hex'), '' order by n)
-        from unnest($5::text[]) with ordinality a (argument, n))) as has_arguments
+        from unnest($5::text[]) with ordinality a (argument, n))) as has_arguments,
+    exists (
+        select from triggers t, decode('00', 'hex') nul, lateral (
+            select array(select argument from unnest($5::text[]) argument where position(
+                nul || convert_to(argument, current_setting('server_encoding')) || nul in nul || t.tgargs) > 0)) g (arguments)
+        where t.tgrelid = tables.oid and t.tgname = $3::text and (
+            exists (select from pg_attribute where attrelid = t.tgrelid and attnum > 0
+                and attname::text = any ($5::text[]) and attname::text <> all (g.arguments))
+            or position(nul || '{"only":'::bytea in nul || t.tgargs) > 0
+                and not exists (select from unnest(g.arguments) argument where starts_with(argument, '{"only":')))) as misses_changes
 from tables order by 1, 2

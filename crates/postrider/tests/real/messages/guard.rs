@@ -106,6 +106,27 @@ async fn init_keeps_the_guard_in_step_with_the_configuration() -> Result<()> {
 }
 
 #[tokio::test]
+async fn doctor_reports_a_guard_that_misses_a_column_or_a_row() -> Result<()> {
+    let table = format!("create table events ({COLUMNS})");
+    let mut env = TestEnv::with_tables("guard outdated", &table, &[("outbox.table", "events")]).await?;
+    let is_reported = async |env: &TestEnv| {
+        let (report, _) = expect(&env.admin, "doctor", 0).await?;
+        anyhow::Ok(report.contains("PR-132") && report.contains("other columns or filters"))
+    };
+    env.execute("alter table events rename payload to body").await?;
+    env.set("outbox.payload", "body");
+    assert!(is_reported(&env).await?);
+    expect(&env.admin, "init", 0).await?;
+    assert!(!is_reported(&env).await?);
+    expect_refusal(&env, "insert into events values (1); update events set body = '1'", "body").await?;
+
+    let (filtered, _file) = configured(&env.admin, "outbox.only = [\"event_type=paid\"]")?;
+    expect(&filtered, "init", 0).await?;
+    assert!(is_reported(&env).await?);
+    Ok(())
+}
+
+#[tokio::test]
 async fn an_init_that_does_not_own_the_table_prints_the_guard() -> Result<()> {
     let mut env = TestEnv::uninitialized(Scope::shared("guard owner").await?).await?;
     let name = env.name().to_owned();
