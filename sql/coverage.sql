@@ -34,6 +34,7 @@
 --   relations   the observation
 --   former      relations that have left the outbox, but whose events the slot may still hold. Each is
 --               {oid, table, until, xid}, with the WAL position and the next transaction ID when it was found missing.
+--               A partition that may have had undelivered rows also has "attached", the transaction that attached it.
 --   tables      the life cycle of each outbox table, by its configured name. This file records when the relay stops reading
 --               a table and when it resumes. The binary writes the other members. An entry may have:
 --     state          "added" if init lists the table and no relay's configuration has yet, "active" once one has, and
@@ -50,7 +51,7 @@
 --   without_snapshot  the slot's restart_lsn when a gap was last recorded because decoding lacked its snapshot
 --   has_restored_gaps  present if gaps were open when a check first found the record in another cluster or table. store_gaps
 --               removes it when all gaps are closed.
---   deletions, repaired  see "Deleted rows" below
+--   deletions, repaired, finished  see "Deleted rows" below
 --   is_failover_slot  whether the slot had the failover flag when it was last checked; absent before PostgreSQL 17
 --
 -- postrider.relay.gap_details is an array of gaps, and the columns gap_from and gap_to span all of them. A gap has:
@@ -827,6 +828,31 @@ comment on function postrider.store_gaps is
 --   epoch       identifies the statistics that the counts refer to; a crash or a promotion replaces those
 --   deleted_at  when a checkpoint last found that someone else had deleted rows, unless that is more than a day ago
 --   was_reset   true if the statistics were replaced while deleted_at was present, so that they may lack further deletions
+--
+-- A dropped partition leaves no statistics, so it counts as deleted rows unless the member "finished" has its OID. That array
+-- lists the partitions that drop_outbox_partition has dropped, and those whose range of time ended a day before a checkpoint.
+
+-- The day allows for long transactions, and for a key without a time zone. The list does not grow while a gap is open, because
+-- the checkpoint is then later than the gap's start. Reading the bounds takes no table lock.
+create or replace function postrider.finished_partitions(coverage jsonb, relations jsonb, checkpoint_at timestamptz) returns jsonb
+language plpgsql stable set search_path = pg_catalog, pg_temp set timezone = 'GMT' set datestyle = 'ISO' set jit = off as $$
+begin
+    return (
+        select coalesce(jsonb_agg(e.key::bigint order by e.key::bigint), '[]') from jsonb_each(relations) e
+        where e.value ->> 'root' <> e.key and (coverage -> 'finished' @> e.key::jsonb or exists (
+            select from pg_partition_ancestors(e.key::oid) a, lateral (
+                select case when k.partstrat = 'r' and k.partnatts = 1
+                        and t.atttypid in ('timestamptz'::regtype, 'timestamp'::regtype, 'date'::regtype)
+                    then substring(pg_get_expr(c.relpartbound, 0) from ' TO [(]''([^'']+)''[)]')::timestamptz end
+                from pg_class c join pg_inherits i on i.inhrelid = c.oid
+                join pg_partitioned_table k on k.partrelid = i.inhparent
+                join pg_attribute t on t.attrelid = k.partrelid and t.attnum = k.partattrs[0]
+                where c.oid = a.relid limit 1) bound (ends)
+            where bound.ends <= checkpoint_at - interval '1 day')));
+end
+$$;
+comment on function postrider.finished_partitions is
+    'Internal: returns the partitions of an observation that get no more rows, and can be dropped during a gap.';
 
 create or replace function postrider.known_deletions(coverage jsonb) returns jsonb
 language plpgsql stable set search_path = pg_catalog, pg_temp as $$
@@ -921,7 +947,7 @@ declare
     known jsonb;
     change jsonb;
 begin
-    select coverage, gap_from into relay from postrider.relay where slot = slot_name;
+    select coverage, gap_from, confirmed_at into relay from postrider.relay where slot = slot_name;
     if relay.coverage @? '$.repaired[*] ? (!exists(@.is_lost))' then
         select jsonb_build_object('repaired', coalesce(jsonb_agg(g), '[]')) into change
         from jsonb_array_elements(postrider.repaired_gaps(relay.coverage)) g
@@ -937,6 +963,8 @@ begin
             coalesce((known -> 'counts' -> relation ->> 1)::bigint, 0) last
         where greatest(last, present) > 0
         having count(*) > 0 or relay.coverage ? 'deletions';
+        select coalesce(change, '{}') || jsonb_strip_nulls(jsonb_build_object('finished', nullif(finished, '[]'))) into change
+        from postrider.finished_partitions(relay.coverage, relay.coverage -> 'relations', relay.confirmed_at) finished;
     end if;
     if relay.coverage || change <> relay.coverage then
         -- A wait for a synchronous standby would hold the lock on the row.
@@ -1203,8 +1231,12 @@ begin
         end if;
         if comparison.departed <> '[]' then
             select jsonb_agg(d || jsonb_build_object('until', followed_lsn,
-                'xid', pg_snapshot_xmax(pg_current_snapshot())::text::bigint))
-            into new_former from jsonb_array_elements(comparison.departed) d;
+                'xid', pg_snapshot_xmax(pg_current_snapshot())::text::bigint) || case
+                when comparison.relations ? (recorded ->> 'root') and recorded ->> 'root' <> d ->> 'oid'
+                    and (relay.coverage -> 'finished' @> (d -> 'oid')) is not true
+                then jsonb_build_object('attached', postrider.full_xid((recorded #>> '{links,-1,2}')::xid)) else '{}' end)
+            into new_former
+            from jsonb_array_elements(comparison.departed) d, jsonb_extract_path(baseline.relations, d ->> 'oid') recorded;
             new_gaps := new_gaps || postrider.departed_gaps(relay.slot, relay.publication,
                 observed.tables || array(select value ->> 'table' from jsonb_each(observed.still_captured)),
                 baseline.relations, comparison.relations, relay.checkpoint_xid);
@@ -1218,11 +1250,13 @@ begin
 
     -- 4. A gap of all tables is open, and a relation has left the outbox since it began. The relation gets a copy of that
     -- gap. If the gap has "at", the check that stored it has made the copies for the relations that had left by then.
+    -- A dropped partition gets a copy only if it may have had rows of the gap. note_repaired_gaps reports those as lost.
     if baseline.gaps <> '[]' then
         select new_gaps || coalesce(jsonb_agg(g || jsonb_build_object('relation', f -> 'oid', 'table', f -> 'table')), '[]')
         into new_gaps from jsonb_array_elements(baseline.gaps) g,
             jsonb_array_elements(new_former || case when g ? 'at' then '[]' else baseline.former end) f
-        where not g ? 'relation' and g -> 'from' <= f -> 'xid' and exists (select from pg_class where oid = (f ->> 'oid')::oid);
+        where not g ? 'relation' and g -> 'from' <= f -> 'xid'
+            and ((f ->> 'attached')::bigint <= (g ->> 'to')::bigint or exists (select from pg_class where oid = (f ->> 'oid')::oid));
     end if;
 end
 $$;
@@ -1306,7 +1340,9 @@ begin
     perform postrider.store_gaps(relay.slot, open_gaps || findings.new_gaps);
     update postrider.relay r
     set coverage = coalesce(r.coverage, '{}') || jsonb_build_object('cluster', relay.this_cluster, 'home', relay.this_home,
-        'relations', outcome.relations, 'former', outcome.former, 'tables', outcome.life_cycles)
+        'relations', outcome.relations, 'former', outcome.former, 'tables', outcome.life_cycles,
+        'finished', postrider.finished_partitions(case when not relay.is_foreign then r.coverage end, outcome.relations,
+            case when r.gap_from is null then r.confirmed_at end))
         -- This statement overwrites the only other evidence of a restore.
         || case when relay.is_foreign and r.gap_from is not null then '{"has_restored_gaps": true}'::jsonb else '{}' end
     where r.slot = relay.slot;
@@ -1570,7 +1606,7 @@ grant execute on function postrider.full_xid, postrider.ended_below, postrider.o
     postrider.store_coverage, postrider.report_coverage, postrider.named_gaps, postrider.other_exclusions,
     postrider.observe_still_captured, postrider.as_polling_gaps, postrider.keep_leased_names,
     postrider.known_deletions, postrider.repaired_gaps, postrider.was_truncated, postrider.note_repaired_gaps,
-    postrider.review_deletions, postrider.excuse_deletions to public;
+    postrider.review_deletions, postrider.excuse_deletions, postrider.finished_partitions to public;
 
 -- The statements end here.
     execute list_own_objects into own_after;

@@ -284,6 +284,13 @@ begin
         continue when kept > 0;
         dropped := old::text;
         perform postrider.record_pruned('postrider.outbox'::regclass, latest);
+        -- A recovery must not take these rows for lost ones. See "Deleted rows" in coverage.sql.
+        if has_table_privilege('postrider.relay', 'update') then
+            update postrider.relay r set coverage = r.coverage || jsonb_build_object('finished',
+                coalesce(r.coverage -> 'finished', '[]') || (select jsonb_agg(p.relid::oid::bigint) from pg_partition_tree(old) p))
+            where r.coverage ->> 'cluster' = (select c.system_identifier::text from pg_control_system() c)
+                and r.coverage -> 'relations' ? old::oid::text and (r.coverage -> 'finished' @> old::oid::text::jsonb) is not true;
+        end if;
         execute format('drop table %s', old);
         return;
     end loop;

@@ -135,6 +135,53 @@ async fn a_gap_whose_rows_were_deleted_stays_open_until_it_is_dismissed() -> Res
 }
 
 #[tokio::test]
+async fn a_dropped_partition_is_a_loss_only_if_it_may_have_had_rows_of_the_gap() -> Result<()> {
+    let script = format!(
+        "{}; select postrider.create_outbox_partitions(0, now() + days * interval '1 day') from unnest('{{-30, 0, 2}}'::int[]) days",
+        include_str!("../../../../../sql/outbox_partitioned.sql")
+    );
+    let env = TestEnv::with_tables("dropped partition", &script, &[]).await?;
+    let drop_partition = async |days: i32| {
+        let day = env
+            .text(&format!("select to_char(now() at time zone 'UTC' + interval '{days} days', 'YYYYMMDD')"))
+            .await?;
+        env.execute(&format!("drop table postrider.outbox_{day}")).await
+    };
+    env.start_relay().await?.expect_drain().await?;
+    env.wait_slot_free().await?;
+    drop_partition(-30).await?;
+    // This prunes the partition of today, whose range has not ended.
+    let prune = format!(
+        "select count(dropped)::text from postrider.drop_outbox_partition('0', '{}', now() + interval '1 day')",
+        env.name()
+    );
+    eventually("the partition to be pruned", LIMIT, async || {
+        Ok(env.text(&prune).await.ok().filter(|dropped| dropped == "1"))
+    })
+    .await?;
+    expect(&env.admin, DROP_SLOT, 0).await?;
+    let missed = env.write_event().await?;
+    let mut relay = env.start_relay().await?;
+    env.wait_message(&missed).await?;
+    env.wait_repaired().await?;
+    assert_eq!(env.gap_causes().await?, "");
+    relay.expect_drain().await?;
+
+    expect(&env.admin, DROP_SLOT, 0).await?;
+    env.execute(
+        "select postrider.emit('order', '1', 'lost', '{}', occurred_at => now() + interval '2 days')",
+    )
+    .await?;
+    drop_partition(2).await?;
+    let mut relay = env.start_relay().await?;
+    relay.wait_log(MAY_BE_LOST, LIMIT).await?;
+    assert!(expect(&env.program, "doctor", 1).await?.0.contains(MAY_BE_LOST));
+    expect(&env.admin, "recover --dismiss --yes", 0).await?;
+    assert_eq!(env.gap_causes().await?, "");
+    relay.expect_drain().await
+}
+
+#[tokio::test]
 async fn a_lost_slot_is_never_repaired_for_logical_messages() -> Result<()> {
     let mut env = with_source("lost messages", Source::Wal).await?;
     env.set("outbox.message_prefix", "outbox");
