@@ -138,4 +138,6 @@ pub enum FindingCode {
     AmbiguousDueTime,
     /// The default of the event time writes local time to a column without a time zone.
     LocalTime,
+    /// With marking, a unique index covers only the pending rows.
+    PendingIndex,
 }

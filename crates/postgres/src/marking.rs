@@ -47,6 +47,6 @@ pub use selection::{
     check_no_unrouted_backfill, record_set_up, record_start_without_marks, record_unrouted_backfill,
 };
 pub use session::{key_columns, prepare, with_followed_tables};
-pub use warnings::{bypassed_archive, check_mark_times};
+pub use warnings::{bypassed_archive, check_mark_times, check_pending_indexes};
 
 const WHAT: &str = "mark the published rows";

@@ -7,16 +7,19 @@ use crate::connect::admin::Admin;
 use crate::connect::sqlstate::Operation;
 use crate::error::{Error, FatalProblem, Reason};
 use crate::sql::target::RelayTarget;
-use crate::{preflight, quarantine};
+use crate::{marking, preflight, quarantine};
 
-/// Checks the due times, the event times and the message ids. This reads only the catalog.
+/// Checks the due times, the event times, the message ids and the unique indexes. This reads only the catalog.
 pub async fn ambiguities(admin: &Admin, target: &RelayTarget) -> Result<Vec<Finding>, Error> {
     let due_times = quarantine::ambiguous_due_times(admin, target).await?;
     let event_times = preflight::check_event_times(admin, target).await?;
+    let indexes = marking::check_pending_indexes(admin, target).await?;
     let mut findings = check_message_ids(admin, target).await?;
-    for (cause, problems) in
-        [(FindingCode::AmbiguousDueTime, due_times), (FindingCode::LocalTime, event_times)]
-    {
+    for (cause, problems) in [
+        (FindingCode::AmbiguousDueTime, due_times),
+        (FindingCode::LocalTime, event_times),
+        (FindingCode::PendingIndex, indexes),
+    ] {
         findings.extend(problems.into_iter().map(|problem| Finding { cause, ..Finding::fatal(problem) }));
     }
     Ok(findings)

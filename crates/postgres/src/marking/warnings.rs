@@ -1,12 +1,56 @@
 //! Finds settings with which marking works, but probably not as intended.
 
 use crate::connect::admin::Admin;
+use crate::connect::sqlstate::Operation;
 use crate::error::{Error, FatalProblem, Reason};
 use crate::sql::quote::{literal, quoted};
 use crate::sql::target::{MarkValue, Marking, RelayTarget};
 use crate::{preflight, source};
 
 const TIMESTAMP: u32 = 1114;
+
+/// The words in the comment of an index with which its owner declares that no upsert updates a row through it.
+const NO_UPSERT: &str = "on conflict do nothing";
+
+/// Lists the partial unique indexes of the table $1 whose predicate reads a column in the JSON array $2, and whose comment lacks
+/// the words $3. An index is left out if its key includes that of a complete unique index, because it then causes no further conflict.
+const PENDING_INDEXES: &str = "
+select format('%I.%I', n.nspname, c.relname) as name
+from pg_index i join pg_class c on c.oid = i.indexrelid join pg_namespace n on n.oid = c.relnamespace
+where i.indrelid = $1::oid and i.indisunique and i.indisvalid
+  and exists (select from pg_attribute a where a.attrelid = i.indrelid and $2::jsonb ? a.attname::text
+    and strpos(i.indpred::text, ':varattno ' || a.attnum || ' ') > 0)
+  and strpos(lower(coalesce(obj_description(c.oid, 'pg_class'), '')), $3) = 0
+  and not exists (select from pg_index k where k.indrelid = i.indrelid and k.indisunique and k.indisvalid and k.indpred is null
+    and k.indexprs is null and (k.indkey::int2[])[:k.indnkeyatts - 1] <@ (i.indkey::int2[])[:i.indnkeyatts - 1])
+order by 1";
+
+/// Returns a problem for each unique index of the pending rows. An upsert on it changes a row that the relay has read. That row is
+/// then left out and stays pending, so it also takes every later upsert.
+pub async fn check_pending_indexes(admin: &Admin, target: &RelayTarget) -> Result<Vec<FatalProblem>, Error> {
+    let mut problems = Vec::new();
+    let Some(marking) = &target.marking else { return Ok(problems) };
+    // Without a mark, only a filter can tell which rows are pending.
+    let filtered = target.filters.iter().map(|(column, _)| &**column).filter(|_| *marking == Marking::Delete);
+    let columns = serde_json::json!(target.marked_columns().chain(filtered).collect::<Vec<_>>()).to_string();
+    for table in target.tables() {
+        let Some(outbox) = source::describe_outbox(admin, table, &target.mapping).await? else { continue };
+        let parameters = [&outbox.oid.to_string(), &columns, NO_UPSERT];
+        for row in
+            admin.query("look for unique indexes", Operation::Relay, PENDING_INDEXES, &parameters).await?
+        {
+            let index: &str = row.get("name");
+            let what = format!("the unique index {index} allows {table} only one pending row for each key");
+            let why = format!(
+                "an upsert that updates such a row is no event, and the row then stays pending, so that its key never sends \
+                again; insert a row for each event and drop the index, or if the application never updates on a conflict, declare \
+                that with: comment on index {index} is '{NO_UPSERT}'"
+            );
+            problems.push(FatalProblem::new(Reason::MissingColumn, what, why));
+        }
+    }
+    Ok(problems)
+}
 
 /// A warning if the target has an archive that its delivered rows never reach.
 pub fn bypassed_archive(target: &RelayTarget) -> Option<FatalProblem> {

@@ -17,6 +17,7 @@ const TEST_SOURCES: &[&str] = &[
     include_str!("../real/gaps/untrusted_code.rs"),
     include_str!("../real/replication/streaming/obstacles.rs"),
     include_str!("../real/replication/unsendable_rows.rs"),
+    include_str!("../real/messages/ambiguous_tables.rs"),
     include_str!("../real/messages/guard.rs"),
     include_str!("../real/messages/preview.rs"),
     include_str!("../real/quarantine/fired_timers.rs"),

@@ -352,6 +352,9 @@ findings! {
 135 OutdatedMessages "outdated_messages" "warning"
     "Pending events were stored with [another route or message format](scheduling.md#changing-the-configuration)."
     "Run `postrider scheduled remap --all`."
+136 PendingIndex "pending_row_index" "error" [FindingCode::PendingIndex]
+    "With marking, a [unique index covers only the pending rows](marking.md#one-pending-row-for-each-key), so an upsert can stop a key for good."
+    "Insert a row for each event, and drop the index. If no upsert updates a row, add the comment that the message names."
 140 NoPartition "partition_missing" "warning"
     "The outbox has [daily partitions](retention.md#daily-partitions), but none for tomorrow, and the relay does not prune."
     "Set `prune.older_than`, or run `postrider prune` every day."

@@ -59,6 +59,9 @@ pub(super) async fn must_start_over(
         }
         return Ok(false);
     }
+    if starts_over && let Some(problem) = marking::check_pending_indexes(admin, target).await?.pop() {
+        return Err(Error::from(problem).into());
+    }
     for doubt in row_selection::doubts(admin, target, &config.outbox, publishes).await {
         if doubt.is_serious {
             bail!("select the rows to send: {doubt}");

@@ -213,6 +213,7 @@ impl MarkerTask {
         let Self { target, filter, .. } = self;
         let mut problems = marking::check_partition_keys(admin, target).await?;
         problems.extend(marking::check_mark_times(admin, target).await.unwrap_or_default());
+        problems.extend(marking::check_pending_indexes(admin, target).await.unwrap_or_default());
         problems.extend(marking::bypassed_archive(target));
         if Marker::expects_left_out_rows(admin, target.slot()).await? {
             let left_out = LeftOut::find(admin, target, filter.as_ref(), Purpose::Warning).await?;
