@@ -203,6 +203,7 @@ impl Model {
         let relay = &mut self.relays[name as usize];
         let rows = self.events.values().filter(|event| event.has_row && is_match(event, selector));
         let (filtered, rows): (Vec<_>, Vec<_>) = rows.partition(|event| event.is_filtered);
+        let is_absent = matches!(selector, Selector::Aggregate(_)) && filtered.is_empty() && rows.is_empty();
         self.touched = rows.iter().map(|event| event.id.0).collect();
         let originals: BTreeMap<_, _> = relay
             .items
@@ -218,9 +219,9 @@ impl Model {
             is_discarded(event) && !is_named && !is_revived(&relay.items, &originals[&event.id], destination)
         });
         rows.sort_by_key(|event| event.time());
-        let has_period = matches!(selector, Selector::AnyAge | Selector::Old);
+        let has_period = matches!(selector, Selector::AnyAge | Selector::Old | Selector::Aggregate(_));
         let lacks_rows = self.was_pruned || name == RelayName::First && self.settings.deletes();
-        self.report.fails = is_named && rows.is_empty() || has_period && lacks_rows;
+        self.report.fails = is_absent || is_named && rows.is_empty() || has_period && lacks_rows;
         let revives = is_named && rows.iter().any(|event| is_discarded(event));
         self.report.counts.extend([("/events", rows.len()), ("/filtered", filtered.len())]);
         // Earlier releases lack these keys.

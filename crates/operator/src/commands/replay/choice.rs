@@ -4,13 +4,15 @@ use postrider_config::{Config, build};
 use postrider_lookup::events::EventFilter;
 use postrider_lookup::events::mapper::{RowMapper, messages_of, route_of};
 use postrider_lookup::events::wanted_ids::WantedIds;
+use postrider_postgres::outbox_table::Outbox;
 use postrider_postgres::prune::{oldest_partition, pruned_until};
 use postrider_postgres::{Admin, Marking, RelayTarget};
-use postrider_relay::{MappingSettings, Message, Position, RowFilter, UnmappableRow};
+use postrider_relay::{AggregateKey, Columns, MappingSettings, Message, Position, RowFilter, UnmappableRow};
 use postrider_service::run::recovery::driver::APPROXIMATE_ORDER;
 use postrider_terminal::progress::Progress;
 use postrider_terminal::table::{count, quoted_list};
 use postrider_terminal::{notice, print};
+use tokio_postgres::Row;
 
 use super::ResultJson;
 use super::arguments::Replay;
@@ -39,6 +41,7 @@ pub(super) async fn choose(
     let filter = selection::resolve(admin, target, &replay.filter).await?;
     let mut plan = plan_replay_of(admin, target, &config.outbox.columns(), &filter).await?;
     let absent_ids = ids_outside(&plan, &filter).await?;
+    let absent_aggregates = aggregates_outside(admin, &mut plan, &filter, &config.outbox.columns()).await?;
     let filtered = match RowFilter::new(build::mapping(config)) {
         Some(only) if !replay.include_filtered => {
             let mut progress = Progress::begin("rows compared with outbox.only", plan.len() as u64);
@@ -64,7 +67,9 @@ pub(super) async fn choose(
     if !replay.output.json {
         print_skipped(filtered, unbound, &decisions)?;
     }
-    let has_period = filter.ids.is_empty() && (filter.since.is_some() || filter.until.is_some());
+    // An aggregate stands for its whole history. Pruning records only a time, so any pruned event may have been one of its own.
+    let has_period = filter.ids.is_empty()
+        && (filter.since.is_some() || filter.until.is_some() || !filter.aggregates.is_empty());
     let since = filter.since.as_deref().unwrap_or("-infinity");
     let output = ResultJson {
         events: plan.len(),
@@ -78,10 +83,11 @@ pub(super) async fn choose(
         until: filter.until,
         ..ResultJson::default()
     };
-    let mut problems = describe_problems(&output, &absent_ids);
+    let mut problems = describe_problems(&output, &absent_ids, &absent_aggregates);
     if has_period && matches!(config.outbox.marking(), Some(Marking::Delete)) {
         problems.push(
-            "cannot send the period's published events, because outbox.delete_published has deleted their rows".to_owned(),
+            "cannot send the published events, because outbox.delete_published has deleted their rows"
+                .to_owned(),
         );
     }
     if on_extra_routes > 0 {
@@ -104,13 +110,46 @@ async fn ids_outside(plan: &ReplayPlan, filter: &EventFilter) -> anyhow::Result<
     Ok(wanted.missing())
 }
 
-fn describe_problems(output: &ResultJson, absent_ids: &[String]) -> Vec<String> {
+/// The values of `--aggregate` that have no event in the plan.
+async fn aggregates_outside(
+    admin: &Admin,
+    plan: &mut ReplayPlan,
+    filter: &EventFilter,
+    columns: &Columns,
+) -> anyhow::Result<Vec<String>> {
+    let mut are_found = vec![!plan.is_empty() && filter.aggregates.len() == 1; filter.aggregates.len()];
+    if filter.aggregates.len() > 1 {
+        let select_list = |outbox: &Outbox| {
+            let is_of = |key: &AggregateKey| {
+                EventFilter { aggregates: vec![key.clone()], ..EventFilter::default() }
+                    .condition(outbox, columns)
+            };
+            let conditions: Vec<_> = filter.aggregates.iter().map(is_of).collect();
+            Some(format!("array_positions(array[{}], true) as aggregates", conditions.join(", ")))
+        };
+        let note = |_: &Outbox, _: usize, row: &Row| {
+            for number in row.get::<_, Vec<i32>>("aggregates") {
+                are_found[number.cast_unsigned() as usize - 1] = true;
+            }
+            false
+        };
+        plan.remove_if(admin, "look for the aggregates", select_list, note, &mut |_| {}).await?;
+    }
+    let absent = filter.aggregates.iter().zip(are_found).filter(|(_, is_found)| !is_found);
+    Ok(absent.map(|(key, _)| key.parts()).map(|(kind, id)| format!("{kind}/{id}")).collect())
+}
+
+fn describe_problems(
+    output: &ResultJson,
+    absent_ids: &[String],
+    absent_aggregates: &[String],
+) -> Vec<String> {
     let skipped_ids: Vec<_> = output.unsent_ids.iter().filter(|id| !absent_ids.contains(id)).collect();
     let mut problems = Vec::new();
-    if !absent_ids.is_empty() {
+    for absent in [absent_ids, absent_aggregates].into_iter().filter(|absent| !absent.is_empty()) {
         problems.push(format!(
             "cannot send {}: the outbox has no such row within the filters",
-            quoted_list(absent_ids)
+            quoted_list(absent)
         ));
     }
     if !skipped_ids.is_empty() {
@@ -120,9 +159,14 @@ fn describe_problems(output: &ResultJson, absent_ids: &[String]) -> Vec<String> 
         ));
     }
     if let Some(time) = &output.pruned_until {
-        problems.push(format!(
-            "cannot send the whole period: events up to {time} have been pruned from the outbox"
-        ));
+        problems.push(if output.since.is_some() || output.until.is_some() {
+            format!("cannot send the whole period: events up to {time} have been pruned from the outbox")
+        } else {
+            format!(
+                "an aggregate's history may be incomplete: events up to {time} have been pruned from the outbox; \
+                 add a later --since if you need only the rest"
+            )
+        });
     }
     problems
 }

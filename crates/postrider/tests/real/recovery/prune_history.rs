@@ -65,12 +65,20 @@ async fn prune_an_import(source: Source, statements: &str, table: &str) -> Resul
         ("--since 40d", 1, "have been pruned"),
         ("--until 1d --dry-run", 1, "have been pruned"),
         (&format!("--id {id}"), 1, &*id),
+        ("--aggregate order/1", 1, "history may be incomplete"),
         ("--since 20d", 0, ""),
         ("--all", 0, ""),
     ] {
         let (_, stderr) = expect(&job, &format!("replay {selection}"), code).await?;
         assert!(stderr.contains(text), "{selection}: {stderr}");
     }
+    env.execute(&format!(
+        "insert into {table} (aggregate_type, aggregate_id, event_type, payload, occurred_at) values ('order', '1', 'paid', '{{}}', now())"
+    ))
+    .await?;
+    let (printed, _) = expect(&job, "replay --aggregate order/1", 1).await?;
+    assert_eq!(printed, "asked the relay to send 1 event again\n");
+    expect(&job, "replay --aggregate order/1 --since 20d --dry-run", 0).await?;
     relay.expect_drain().await
 }
 

@@ -62,6 +62,14 @@ async fn replayed_messages_equal_the_originals() -> Result<()> {
         }
         env.expect_empty_queue().await?;
     }
+    for (others, expected) in [
+        ("", "0 events in the outbox\n"),
+        (" --aggregate order/1 --aggregate order/2", "asked the relay to send 4 events again\n"),
+    ] {
+        let (printed, stderr) = expect(&env.admin, &format!("replay --aggregate odrer/1{others}"), 1).await?;
+        ensure!(stderr.contains("cannot send \"odrer/1\": the outbox has no such row"), "{stderr}");
+        assert_eq!(printed, expected);
+    }
     assert_eq!(env.text("select count(*)::text from postrider.command").await?, "0");
     relay.expect_drain().await
 }
