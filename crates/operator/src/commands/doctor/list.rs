@@ -343,7 +343,8 @@ findings! {
      As a warning: a mark writes UTC to such a column, while the application uses local time."
     "The printed `alter table`"
 132 NoGuard "guard_missing" "warning"
-    "An outbox table lacks its [guard](writing-events.md#with-an-orm), so a transaction can change an event after inserting it."
+    "An outbox table lacks its [guard](writing-events.md#with-an-orm), or has one for other columns or filters, so a transaction \
+     can change an event after inserting it."
     "`postrider init`, as the table's owner. If the guard is disabled, `alter table … enable trigger`."
 133 DeadBinding "binding_never_matches" "error"
     "A binding has `*` or `#` where its exchange takes them literally, so its queue gets no events through it."
@@ -351,6 +352,9 @@ findings! {
 135 OutdatedMessages "outdated_messages" "warning"
     "Pending events were stored with [another route or message format](scheduling.md#changing-the-configuration)."
     "Run `postrider scheduled remap --all`."
+136 PendingIndex "pending_row_index" "error" [FindingCode::PendingIndex]
+    "With marking, a [unique index covers only the pending rows](marking.md#one-pending-row-for-each-key), so an upsert can stop a key for good."
+    "Insert a row for each event, and drop the index. If no upsert updates a row, add the comment that the message names."
 140 NoPartition "partition_missing" "warning"
     "The outbox has [daily partitions](retention.md#daily-partitions), but none for tomorrow, and the relay does not prune."
     "Set `prune.older_than`, or run `postrider prune` every day."
