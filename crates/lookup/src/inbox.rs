@@ -51,7 +51,7 @@ pub struct InboxTrace {
     pub completed_us: Option<i64>,
     /// The hash of its content. It is `None` if the record stands for any content.
     pub sha256: Option<[u8; 32]>,
-    /// False if the message has never arrived, and an operator has recorded it with [`super::inbox_remember`].
+    /// False if the message has never arrived, and an operator has recorded it with `inbox discard --remember`.
     pub is_received: bool,
 }
 
@@ -60,7 +60,7 @@ pub struct InboxTrace {
 pub struct InboxSources {
     /// The sources from which the consumer has received messages, each with up to two of their ids.
     pub received: BTreeMap<String, Vec<String>>,
-    /// The sources that have only records of [`super::inbox_remember`]. An operator may have mistyped them.
+    /// The sources that have only records of `inbox discard --remember`. An operator may have mistyped them.
     pub only_remembered: BTreeSet<String>,
 }
 
@@ -221,5 +221,5 @@ pub async fn unknown_consumer(admin: &Admin, consumer: &str) -> Result<String, E
     Ok(format!("the inbox has never seen the consumer {consumer:?}{others}"))
 }
 
-/// The `last_error` of a completed row after [`inbox_remember`], by which `verify` knows of the operator's decision.
+/// The `last_error` of a completed row after `inbox discard --remember`, by which `verify` knows of the operator's decision.
 pub const OTHERS_DISCARDED: &str = "an operator has discarded any other message with this id";

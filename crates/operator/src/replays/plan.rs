@@ -69,7 +69,7 @@ pub(crate) async fn outboxes_with_ids(
 }
 
 /// Submits some rows of the plan in one transaction, and returns the number that still existed. `id` comes from
-/// [`control::start_replay`].
+/// [`super::control::start_replay`].
 pub(crate) async fn submit_replay_rows(
     admin: &Admin,
     target: &RelayTarget,
