@@ -1,4 +1,4 @@
-//! `postrider replay`: sends events from the outbox table again.
+//! Chooses the rows of a replay, and submits them to the relay.
 //!
 //! Each row is embedded in a request in `postrider.command`. The relay receives it through the slot, in order
 //! with other events, and needs no access to the outbox. The request is deleted in the same transaction, so
