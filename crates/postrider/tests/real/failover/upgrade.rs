@@ -35,7 +35,9 @@ mod extended {
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_migrated_slot_is_adopted_without_a_gap() -> Result<()> {
-        let cluster = upgraded("migrated").await?;
+        let mut cluster = upgraded("migrated").await?;
+        // The relay would otherwise adopt the slot by itself.
+        cluster.env.set("recover.auto", "false");
         cluster.write().await?;
         let refused = cluster.program().output(&["run"]).await?;
         assert_eq!(refused.code, Some(1), "{refused}");
