@@ -59,7 +59,7 @@ public final class Testing {
                 end if;
                 if to_regclass('postrider.inbox_deferred') is not null then
                     delete from postrider.inbox_deferred; delete from postrider.inbox_discarded_seq;
-                    delete from postrider.inbox_usage;
+                    delete from postrider.inbox_usage; delete from postrider.inbox_turn;
                 end if;
                 """);
     }
