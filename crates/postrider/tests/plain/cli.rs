@@ -79,7 +79,7 @@ fn parked_commands_validate_their_arguments() {
     // An empty name, for example from an unset shell variable, must not match everything.
     check(&[], "parked list --queue=", 2, &["--queue <NAME>"]);
     check(&[], "parked retry --queue q --all --consumer=", 2, &["--consumer <NAME>"]);
-    check(&[], "parked discard --queue q --id= --yes", 2, &["--id <MESSAGE_ID>"]);
+    check(&[], "parked discard --queue q --id= --yes", 2, &["--id <ID>"]);
     check(&[], "inbox prune --older-than 30d --consumer= --yes", 2, &["--consumer <NAME>"]);
     check(&[], "parked list --queue q --limit 1001", 2, &["1..=1000"]);
     check(&[], "parked retry --queue q --all --by-exchange --to-queue r", 2, &["cannot be used with"]);

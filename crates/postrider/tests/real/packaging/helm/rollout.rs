@@ -73,7 +73,7 @@ impl<'a> Site<'a> {
         let values = json!({"databases": [{
             "name": "shop",
             "config": {
-                "postgres": {"url": self.postgres_url("postrider_relay"), "slot": name, "publication": name},
+                "postgres": {"url": self.postgres_url(self.env.scope.roles().relay()), "slot": name, "publication": name},
                 "rabbitmq": {"url": self.broker_url("%2f")?, "exchange": name, "routing_key": routing_key},
             },
             "secrets": {"postgresPassword": secret("postgres-password"), "rabbitmqPassword": secret(password)},
@@ -93,8 +93,10 @@ impl<'a> Site<'a> {
             let file = file?;
             fs::copy(file.path(), copy.join(file.file_name()))?;
         }
-        let postgres =
-            format!("{:?}\nslot = {name:?}\npublication = {name:?}", self.postgres_url("postrider_relay"));
+        let postgres = format!(
+            "{:?}\nslot = {name:?}\npublication = {name:?}",
+            self.postgres_url(self.env.scope.roles().relay())
+        );
         let broker =
             format!("{:?}\nexchange = {name:?}\nrouting_key = {routing_key:?}", self.broker_url(vhost)?);
         let configuration = fs::read_to_string(copy.join("postrider.toml"))?
@@ -116,8 +118,8 @@ impl<'a> Site<'a> {
         assert_eq!(self.deliver().await?, "v1");
         first.pod.program.expect(&["doctor"]).await?;
         let encrypted = "select bool_and(ssl)::text from pg_stat_ssl join pg_stat_activity using (pid)
-            where usename = 'postrider_relay' and backend_type = 'walsender' and state = 'active'";
-        assert_eq!(self.env.text(encrypted).await?, "true");
+            where usename = 'RELAY_ROLE' and backend_type = 'walsender' and state = 'active'";
+        assert_eq!(self.env.text(&self.env.scope.roles().fill(encrypted)).await?, "true");
 
         let stuck = broken.roll_out(&mut relays).await?;
         assert_eq!((relays.len(), stuck.len()), (2, 1), "no working relay is replaced");
@@ -237,13 +239,14 @@ mod extended {
         let first = site.chart("rabbitmq-password", "v1").await?;
         let job = Pod::new(&first, find(&first, "Job")?)?;
         job.program.expect(&job.args).await?;
-        site.env.execute("alter role postrider_relay password 'relay-secret'").await?;
+        site.env.execute("alter role RELAY_ROLE password 'relay-secret'").await?;
         let (faulty, second) =
             (site.chart("wrong-password", "v2").await?, site.chart("rabbitmq-password", "v2").await?);
         site.expect_updates(&first, &faulty, &second).await?;
 
         let site = Site::new(&clients, &postgres, &broker).await?;
         expect(&site.env.admin, "init --roles", 0).await?;
+        site.env.execute("alter role RELAY_ROLE password 'relay-secret'").await?;
         let first = site.kustomization("%2f", "v1").await?;
         let (faulty, second) =
             (site.kustomization("missing", "v2").await?, site.kustomization("%2f", "v2").await?);
