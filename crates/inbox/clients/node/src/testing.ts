@@ -52,7 +52,6 @@ const RESET = `do $$ begin
   end if;
   if to_regclass('postrider.inbox') is not null then
     delete from postrider.inbox; delete from postrider.inbox_sequence;
-    delete from postrider.inbox_suspect;
   end if;
   if to_regclass('postrider.inbox_deferred') is not null then
     delete from postrider.inbox_deferred; delete from postrider.inbox_discarded_seq;
