@@ -40,14 +40,17 @@
 --     state          "added" if init lists the table and no relay's configuration has yet, "active" once one has, and
 --                    "removed" if the latest init did not list it
 --     route          {exchange, routing_key}, for a relay whose configuration does not list the table
---     mapping        a hash of the other settings with which its messages are to be built
+--     mapping        the other settings with which its messages are to be built
 --     unread_from    the transaction from which the relay passes over its rows
 --     existing_from  the transaction from which its rows were unread when init added it; --existing decides about them
 --     proven_until   every row before this transaction had reached the relay or a gap when init removed the table
 --     is_withdrawn   true if init removed the table while its state was "added"
 --     root           the OID of a table that is not read, which identifies it after a rename
 --     is_written     true once a table that is not read is known to have had a row
---   mapping     a hash of the settings with which the latest relay builds messages
+--   mapping     the settings with which the latest session builds messages, as the text of a JSON object. Releases before 0.15
+--               store a hash.
+--   settings    {values, database}: the latest relay's settings that decide what is sent or deleted, and where it ran
+--   init_settings  those values for the last init, until a relay adopts or replaces them
 --   without_snapshot  the slot's restart_lsn when a gap was last recorded because decoding lacked its snapshot
 --   has_restored_gaps  present if gaps were open when a check first found the record in another cluster or table. store_gaps
 --               removes it when all gaps are closed.
@@ -120,9 +123,13 @@ begin for attempt in 1..5 loop declare step text; begin
 -- The result can be too high for a row that was frozen more than 2^32 transactions ago, which errs on the side of keeping
 -- the row.
 create or replace function postrider.full_xid(id xid) returns bigint
-language sql stable set search_path = pg_catalog, pg_temp as $$
-    select case when low < 3 then 0 else next - ((next - low) & 4294967295) end
-    from (select id::text::bigint, pg_snapshot_xmax(pg_current_snapshot())::text::bigint) x (low, next)
+language plpgsql stable set search_path = pg_catalog, pg_temp as $$
+declare
+    low constant bigint := id::text::bigint;
+    next_id constant bigint := pg_snapshot_xmax(pg_current_snapshot())::text::bigint;
+begin
+    return case when low < 3 then 0 else next_id - ((next_id - low) & 4294967295) end;
+end
 $$;
 comment on function postrider.full_xid is 'Internal: extends the 32-bit ID of a finished transaction to 64 bits.';
 
@@ -251,16 +258,20 @@ $$;
 comment on function postrider.observe_source is
     'Internal: returns the catalog rows that connect the outbox tables to a relay of either source.';
 
--- The results are read from the catalog rows of a system column, which no later DDL changes.
+-- The results are read from the catalog rows of a system column, which no later DDL changes. A query can call this function
+-- for each row of a partitioned outbox, so it is written in PL/pgSQL, which keeps its plan. The same applies to full_xid.
 create or replace function postrider.table_history(relation oid,
     out created bigint, out stored bigint, out stored_command bigint)
-language sql stable set search_path = pg_catalog, pg_temp as $$
+language plpgsql stable set search_path = pg_catalog, pg_temp as $$
+begin
     select postrider.full_xid(a.xmin),
         postrider.full_xid(coalesce(t.xmin, case when c.relfilenode = c.oid then a.xmin else c.xmin end)),
         case when coalesce(t.xmax, a.xmax) = '0' then coalesce(t.cmin, a.cmin)::text::bigint else 0 end
+    into created, stored, stored_command
     from pg_class c join pg_attribute a on a.attrelid = c.oid and a.attnum = -1
     left join pg_attribute t on t.attrelid = c.reltoastrelid and t.attnum = -1
-    where c.oid = relation
+    where c.oid = relation;
+end
 $$;
 comment on function postrider.table_history is
     'Internal: returns the transaction that created a table, and the transaction and command that created its storage.';

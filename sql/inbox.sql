@@ -165,6 +165,25 @@ if not exists (select from pg_class where relnamespace = to_regnamespace('postri
     comment on table postrider.inbox_pruning is 'Internal: the consumers that inbox_prune has begun and not finished.';
 end if;
 
+-- `postrider consumers apply` writes this table. The commands and the relay of any other outbox, such as a copy for staging,
+-- then leave the consumer's rows alone.
+create table if not exists postrider.inbox_outbox (
+    consumer text not null,
+    identity uuid not null,                 -- of the outbox's relay
+    relay    text not null,                 -- the names of that relay and of its database, for error messages
+    database text not null,
+    primary key (consumer, identity)
+);
+
+if not exists (select from pg_class where relnamespace = to_regnamespace('postrider') and relname = 'inbox_outbox'
+    and (obj_description(oid, 'pg_class') is not null or not pg_has_role(relowner, 'usage'))) then
+    step := 'comment on the table postrider.inbox_outbox';
+    comment on table postrider.inbox_outbox is 'Internal: the outboxes that each described consumer serves.';
+end if;
+
+-- Every command that uses the inbox reads it. Access still requires USAGE on the schema.
+grant select on postrider.inbox_outbox to public;
+
 -- Only the libraries before 0.15.0 use this table; see inbox_heartbeat.
 create table if not exists postrider.inbox_suspect (
     id      uuid primary key default gen_random_uuid(),
@@ -628,13 +647,10 @@ comment on function postrider.inbox_heartbeat is
 revoke execute on function postrider.inbox_heartbeat from public;
 grant execute on function postrider.inbox_heartbeat to postrider_consumer;
 
--- Drivers that send one statement per round trip call this function with the claim:
---
---     select postrider.inbox_claim(...) from postrider.inbox_guard(null, 30000);
+-- Only the libraries before 0.15.0 call this function. Later ones call inbox_claim_guarded.
 --
 -- It sets the timeouts and postrider.any_isolation for this transaction, and declares a cursor that makes a commit fail.
--- The library closes the cursor just before its own commit. Unless `process` is null, the function also takes the lock by
--- which inbox_heartbeat recognises a process.
+-- Unless `process` is null, it also takes the lock by which inbox_heartbeat recognises a process.
 create or replace function postrider.inbox_guard(process integer, timeout_ms integer)
 returns void language plpgsql set search_path = pg_catalog, pg_temp as $$
 begin
@@ -886,6 +902,23 @@ comment on function postrider.inbox_duplicate_window is 'Internal: returns the d
 revoke execute on function postrider.inbox_duplicate_window from public;
 grant execute on function postrider.inbox_duplicate_window to postrider_consumer;
 
+-- The comparison with an outbox needs these two facts. It lets a relay do without the columns that have a handler's texts.
+create or replace function postrider.inbox_discard_kind(consumer text, source text, message_id text)
+returns text language plpgsql stable security definer set search_path = pg_catalog, pg_temp set enable_seqscan = off as $$
+begin
+    return (
+        select case
+            when i.last_error = 'an operator has discarded any other message with this id' then 'others'
+            when i.outcome = 'discarded' and i.attempts = 0 and i.last_error is null then 'unseen' end
+        from postrider.inbox i
+        where i.consumer = inbox_discard_kind.consumer and i.source = inbox_discard_kind.source
+            and i.message_id = inbox_discard_kind.message_id);
+end
+$$;
+comment on function postrider.inbox_discard_kind is
+    'Internal: tells whether an operator has discarded a message before it arrived, or all others with its id.';
+revoke execute on function postrider.inbox_discard_kind from public;
+
 -- Age is counted back from the consumer's last activity, and an hour at most for each pause: while a consumer is down, its
 -- messages wait for it and its rows do not age.
 create or replace function postrider.inbox_horizon(consumer text, older_than interval)
@@ -1020,7 +1053,7 @@ grant execute on function postrider.inbox_prune to postrider_consumer;
 
 -- Raise the version in each release that changes this file or inbox_deferred.sql.
 create or replace function postrider.inbox_schema_version()
-returns integer language sql immutable set search_path = pg_catalog, pg_temp as $$ select 13 $$;
+returns integer language sql immutable set search_path = pg_catalog, pg_temp as $$ select 14 $$;
 comment on function postrider.inbox_schema_version is 'Returns the version of the inbox''s objects.';
 revoke execute on function postrider.inbox_schema_version from public;
 grant execute on function postrider.inbox_schema_version to postrider_consumer;

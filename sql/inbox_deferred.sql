@@ -490,9 +490,9 @@ begin
         from stored s where s.name is not null and postrider.inbox_owning_queue(consumer, s.name) is distinct from own;
     return 'the consumer ' || consumer || ' has deferred messages from the ' || queues || case
         when queue is null then '. This process runs no retries, so they stay there unless another does.'
-            || ' A Processor must call run_due, and a loop before 0.14.0 needs retry_for.'
+            || ' A Processor before 0.15.0 must call run_due, and a loop before 0.14.0 needs retry_for.'
         else ', but this process retries only those from "' || own || '". If no other process retries them,'
-            || ' move them as described under "Renaming a queue" in deferred-messages.md.' end;
+            || ' move them as described under "Renaming a queue" in deferred-special-cases.md.' end;
 end
 $$;
 comment on function postrider.inbox_stranded is
@@ -971,7 +971,7 @@ comment on function postrider.inbox_require_fresh_snapshot is
     'Internal: raises a serialization failure unless the transaction sees the calls that it has to follow.';
 revoke execute on function postrider.inbox_require_fresh_snapshot from public;
 
--- The libraries claim with this function. It differs from inbox_claim_in_order in two ways:
+-- This function differs from inbox_claim_in_order in two ways:
 --
 --   * The inbox records the queue. A delivery that was handled from another queue gets the verdict defer instead of
 --     duplicate; see inbox_store_copy.
@@ -991,11 +991,13 @@ create or replace function postrider.inbox_claim_from(
     content_sha256 bytea default null,
     taken          bigint default null
 )
-returns text language plpgsql security definer set search_path = pg_catalog, pg_temp as $$
+returns text language plpgsql security definer set search_path = pg_catalog, pg_temp
+set enable_seqscan = off set enable_sort = off set jit = off as $$
 #variable_conflict use_variable
 declare
-    verdict text;
-    ignored text;  -- An assignment is cheaper than PERFORM.
+    verdict       text;
+    aggregate_key uuid;
+    ignored       text;  -- An assignment is cheaper than PERFORM.
 begin
     if serial and taken is null then
         ignored := pg_advisory_xact_lock_shared(1886352260, hashtext(consumer || '/' || queue));
@@ -1012,6 +1014,38 @@ begin
             is not null
         then
             return 'defer';
+        end if;
+    end if;
+    -- The usual delivery is new and next in its aggregate. It is claimed here, because every call of another function has
+    -- a cost. This part writes nothing in any other case, and leaves that to inbox_claim_in_order.
+    if taken is null and content is null and octet_length(content_sha256) = 32
+        and current_setting('default_transaction_read_only') = 'off'
+        and current_setting('postrider.any_isolation', true) = 'on'
+        and octet_length(consumer) between 1 and 255 and octet_length(message_id) between 1 and 255
+        and octet_length(source) <= 255 and (seq is null or seq >= 1)
+    then
+        aggregate_key := encode(substr(sha256(convert_to(
+            array[consumer, source, aggregate, case when aggregate is null then message_id end]::text,
+            case getdatabaseencoding() when 'SQL_ASCII' then 'SQL_ASCII' else 'UTF8' end)), 1, 16), 'hex');
+        perform from postrider.inbox_deferred d where d.key = aggregate_key order by d.rank desc, d.number desc limit 1;
+        if found then
+            return 'defer';
+        elsif seq is not null then
+            perform from postrider.inbox_sequence s
+                where s.consumer = consumer and s.source = source and s.aggregate = aggregate and s.last_seq = seq - 1
+                for update;
+        end if;
+        if seq is null or found then
+            insert into postrider.inbox (consumer, source, message_id, content_sha256, status, completed_at, queue)
+                values (consumer, source, message_id, content_sha256, 'completed', clock_timestamp(), nullif(queue, ''))
+                on conflict do nothing;
+        end if;
+        if found then
+            if seq is not null then
+                update postrider.inbox_sequence s set last_seq = seq, updated_at = clock_timestamp()
+                    where s.consumer = consumer and s.source = source and s.aggregate = aggregate;
+            end if;
+            return 'process';
         end if;
     end if;
     ignored := set_config('postrider.queue', queue, true);
@@ -1031,6 +1065,202 @@ comment on function postrider.inbox_claim_from is
     'Claims a message like inbox_claim_in_order, records its queue, and can keep retries apart from other attempts.';
 revoke execute on function postrider.inbox_claim_from from public;
 grant execute on function postrider.inbox_claim_from to postrider_consumer;
+
+-- A library begins each handler's transaction with this call. A pooler can rule out prepared statements, but PostgreSQL keeps
+-- the plans of a function, so the function does as much as it can:
+--
+--   * It sets the transaction's timeouts, by which the server releases the locks of a client that has frozen or vanished.
+--   * It declares the cursor postrider_guard. A commit runs the query of a held cursor, and this one fails. The library
+--     closes the cursor just before its own commit.
+--   * It claims the message with inbox_claim_from, at any isolation level.
+--
+-- The result is the verdict, an at sign and a ticket. The ticket names the transaction and the run of the server, so that
+-- the library can ask whether the transaction was committed. Its form is in crates/inbox/tests/commits.json.
+create or replace function postrider.inbox_claim_guarded(
+    queue        text,
+    serial       boolean,
+    consumer     text,
+    source       text,
+    start_at_one boolean,
+    message_id   text,
+    hash         text,     -- the SHA-256 of the content, in hexadecimal
+    aggregate    text,
+    seq          bigint,
+    taken        bigint,
+    take_turn    boolean,  -- whether to wait for the consumer's other transactions that have passed true
+    wait_ms      integer,  -- how long the claim may wait for a lock
+    statement_ms integer,
+    idle_ms      integer
+)
+returns text language plpgsql set search_path = pg_catalog, pg_temp as $$
+declare
+    verdict text;
+    ignored text;
+begin
+    -- A new statement_timeout applies from the next statement, so lock_timeout has to limit the claim.
+    ignored := set_config('lock_timeout', wait_ms::text, true)
+        || set_config('statement_timeout', statement_ms::text, true)
+        || set_config('idle_in_transaction_session_timeout', idle_ms::text, true)
+        || set_config('postrider.any_isolation', 'on', true);
+    -- Other systems refuse or log these settings.
+    if strpos(version(), 'linux') > 0 then
+        ignored := set_config('tcp_user_timeout', idle_ms::text, true)
+            || set_config('client_connection_check_interval', '1000', true);
+    end if;
+    execute 'declare postrider_guard cursor with hold for select current_setting(''postrider: a handler must not commit'')';
+    if take_turn then
+        perform pg_advisory_xact_lock(1886352245, hashtext(encode(convert_to(consumer, 'UTF8'), 'hex')));
+    end if;
+    verdict := postrider.inbox_claim_from(
+        queue, serial, consumer, message_id, source, null, aggregate, seq, start_at_one, decode(hash, 'hex'), taken);
+    ignored := set_config('lock_timeout', '0', true);
+    return concat(verdict, '@', pg_current_xact_id(), ' ', extract(epoch from pg_postmaster_start_time()), '/',
+        case when current_setting('server_version_num')::integer >= 150000
+            then extract(epoch from pg_stat_get_bgwriter_stat_reset_time()) end);
+end
+$$;
+comment on function postrider.inbox_claim_guarded is
+    'Internal: prepares a library''s transaction for a handler, and claims a message in it.';
+revoke execute on function postrider.inbox_claim_guarded from public;
+grant execute on function postrider.inbox_claim_guarded to postrider_consumer;
+
+-- The function claims all messages if each is new and next in its aggregate. Otherwise, or if a wait for a lock times out,
+-- it writes nothing and returns false. The caller has checked the arguments.
+create or replace function postrider.inbox_claim_all(
+    queue        text,
+    consumer     text,
+    source       text,
+    start_at_one boolean,
+    ids          text[],
+    hashes       bytea[],
+    aggregates   text[],
+    seqs         bigint[]
+)
+returns boolean language plpgsql set search_path = pg_catalog, pg_temp
+set enable_seqscan = off set enable_sort = off set jit = off set plan_cache_mode = force_generic_plan as $$
+#variable_conflict use_variable
+declare
+    encoding constant name := case getdatabaseencoding() when 'SQL_ASCII' then 'SQL_ASCII' else 'UTF8' end;
+    is_next  boolean;
+begin
+    -- This repeats inbox_key and inbox_last_rank, because every message would pay for the two calls.
+    perform from unnest(ids, aggregates) m (id, aggregate), lateral (
+        select from postrider.inbox_deferred d
+        where d.key = encode(substr(sha256(convert_to(
+            array[consumer, source, m.aggregate, case when m.aggregate is null then m.id end]::text, encoding)), 1, 16), 'hex')::uuid
+        order by d.rank desc, d.number desc limit 1) stored
+        limit 1;
+    if found then
+        return false;
+    end if;
+    if array_remove(seqs, null) <> '{}' then
+        with runs as (
+            select m.aggregate, min(m.seq) as first_seq, max(m.seq) as last_seq,
+                max(m.seq) - min(m.seq) = count(*) - 1
+                    and array_agg(m.seq order by m.place) = array_agg(distinct m.seq order by m.seq) as is_consecutive
+            from unnest(aggregates, seqs) with ordinality m (aggregate, seq, place)
+            where m.seq is not null group by m.aggregate
+        ), advanced as (
+            insert into postrider.inbox_sequence as s (consumer, source, aggregate, last_seq)
+                select consumer, source, r.aggregate, r.last_seq from runs r
+                where r.is_consecutive and (not start_at_one or r.first_seq = 1 or (select true from postrider.inbox_sequence o
+                    where o.consumer = consumer and o.source = source and o.aggregate = r.aggregate))
+                on conflict on constraint inbox_sequence_pkey do update
+                set last_seq = excluded.last_seq, updated_at = excluded.updated_at
+                where s.last_seq = seqs[array_position(aggregates, excluded.aggregate)] - 1
+                returning true)
+        select (select count(*) from advanced) = (select count(*) from runs) into is_next;
+        if not is_next then
+            raise no_data_found;
+        end if;
+    end if;
+    insert into postrider.inbox (consumer, source, message_id, content_sha256, status, completed_at, queue)
+        select consumer, source, m.id, m.hash, 'completed', clock_timestamp(), nullif(queue, '')
+        from unnest(ids, hashes) m (id, hash);
+    return true;
+exception
+    when no_data_found or unique_violation or lock_not_available then
+        return false;
+end
+$$;
+comment on function postrider.inbox_claim_all is 'Internal: claims all messages of a batch at once, or none of them.';
+revoke execute on function postrider.inbox_claim_all from public;
+
+-- Call this function after inbox_claim_guarded has claimed the first message of a batch, with the same first five arguments.
+-- That call has checked them, and holds the locks for `serial`. `messages` is a JSON array of the other messages, each with
+-- the keys id, hash, aggregate and seq.
+--
+-- The result has the verdicts process, duplicate or stale, in order and separated by spaces. It ends before the first message
+-- that has another verdict, is invalid, or is locked by another transaction. That message and the later ones are not claimed.
+-- A batch hardly waits for a lock, so the claims of concurrent batches need no common order to avoid a deadlock.
+--
+-- The claims precede all handlers, so the caller must roll back unless it handles every message with the verdict process.
+-- After each handler, it runs MOVE postrider_batch. That statement fails if the handler has ended or aborted the transaction,
+-- or has undone the work of an earlier handler by rolling back to its savepoint. Such a rollback also resets postrider.checks.
+create or replace function postrider.inbox_claim_batch(
+    queue        text,
+    serial       boolean,
+    consumer     text,
+    source       text,
+    start_at_one boolean,
+    messages     text
+)
+returns text language plpgsql security definer set search_path = pg_catalog, pg_temp set lock_timeout = '50ms'
+set plan_cache_mode = force_generic_plan as $$
+#variable_conflict use_variable
+declare
+    checks     refcursor := 'postrider_batch';
+    ids        text[];
+    hashes     bytea[];
+    aggregates text[];
+    seqs       bigint[];
+    size       integer;
+    is_usual   boolean;
+    verdict    text;
+    verdicts   text[];
+begin
+    select array_agg(m.id), array_agg(decode(m.hash, 'hex')), array_agg(m.aggregate), array_agg(m.seq), count(*),
+            bool_and((octet_length(m.id) between 1 and 255 and octet_length(m.hash) = 64
+                and (m.seq is null or m.seq >= 1 and octet_length(m.aggregate) between 1 and 1000)) is true)
+        into ids, hashes, aggregates, seqs, size, is_usual
+        from json_to_recordset(messages::json) m (id text, hash text, aggregate text, seq bigint);
+    perform set_config('postrider.checks', '0', true);
+    open checks no scroll for
+        select case current_setting('postrider.checks') when done::text then set_config('postrider.checks', (done + 1)::text, true)
+            else current_setting('postrider: a handler has rolled back to the savepoint of another') end
+        from generate_series(0, size) done;
+
+    if is_usual and serial and array_position(aggregates, null) is not null then
+        is_usual := postrider.inbox_last_rank(postrider.inbox_line_key(consumer, postrider.inbox_owning_queue(consumer, queue)))
+            is null;
+    end if;
+    if is_usual then
+        if postrider.inbox_claim_all(queue, consumer, source, start_at_one, ids, hashes, aggregates, seqs) then
+            return rtrim(repeat('process ', size));
+        end if;
+    end if;
+    loop
+        verdicts := '{}';
+        begin
+            for place in 1..size loop
+                verdict := postrider.inbox_claim_from(
+                    queue, serial, consumer, ids[place], source, null, aggregates[place], seqs[place], start_at_one, hashes[place]);
+                exit when verdict not in ('process', 'duplicate', 'stale');
+                verdicts := verdicts || verdict;
+            end loop;
+            return array_to_string(verdicts, ' ');
+        exception
+            when lock_not_available or sqlstate 'PR004' or sqlstate 'PR005' then
+                -- The error has also undone the claims of the earlier messages, so the next round repeats those.
+                size := cardinality(verdicts);
+        end;
+    end loop;
+end
+$$;
+comment on function postrider.inbox_claim_batch is
+    'Internal: claims the further messages of a library''s batch, up to the first one that needs a transaction of its own.';
+revoke execute on function postrider.inbox_claim_batch from public;
+grant execute on function postrider.inbox_claim_batch to postrider_consumer;
 
 -- Unlike inbox_start_attempt, this function always allows three crashes, and has one more verdict:
 --   defer  the aggregate has deferred messages: call inbox_defer

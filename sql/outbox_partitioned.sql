@@ -218,7 +218,8 @@ grant execute on function postrider.has_expired, postrider.advance_outbox_partit
 -- drops only one, because its locks last until the transaction ends. A partition is kept while one of its rows was
 -- written within older_than, is not delivered by every relay, may be in a gap, or has a failed or waiting event in
 -- postrider.quarantine. A scheduled event does not keep it: the relay has stored the whole message and sends it, but it can
--- no longer be replayed.
+-- no longer be replayed. `postrider prune` lists the OIDs of further partitions to keep in the setting
+-- postrider.kept_partitions, because only it knows the filters, the marks and the described consumers.
 --
 -- To drop a partition takes ACCESS EXCLUSIVE on the outbox, for a moment. (To detach it concurrently takes less, and is
 -- refused where there is a default partition.) Inserts queue behind who waits for that lock, so it gives up after 50 ms:
@@ -255,7 +256,9 @@ begin
                 substring(pg_get_expr(c.relpartbound, c.oid) from $re$ TO \('([^']+)'\)$re$)::timestamptz as ends
             from pg_inherits i join pg_class c on c.oid = i.inhrelid
             where i.inhparent = 'postrider.outbox'::regclass) p
-        where p.ends <= cutoff order by p.ends
+        where p.ends <= cutoff and not exists (select from pg_partition_tree(p.partition) t
+            where t.relid::oid = any (nullif(current_setting('postrider.kept_partitions', true), '')::oid[]))
+        order by p.ends
     loop
         if delivered is null then
             select jsonb_object_agg(l.relation, l.below) into delivered from (

@@ -101,26 +101,97 @@ end
 $$;
 comment on function postrider.note_event is 'Internal: records that the transaction has inserted an event, and returns false.';
 
--- The second trigger fires for an update of a recent row version, in a transaction that has inserted an event. Its arguments
--- are the columns that make up a message. They are only text, so the trigger does not keep a column from being altered.
--- The last one can be {"only": {COLUMN: [TEXT, ...]}}, the filters that make a row an event. The text null stands for NULL.
+-- A poller may still be responsible for a table whose rows are marked, and may use the due column for its own leases. The
+-- guard of such a table therefore protects pending timers only once this function returns true.
+create or replace function postrider.has_taken_over(relay_name text) returns boolean
+language plpgsql stable security definer set search_path = pg_catalog, pg_temp as $$
+declare
+    relay record;
+begin
+    select r.source, r.existing_rows is not null or r.drained_at is not null as has_sent,
+        r.watermark is distinct from r.slot_lsn as has_started
+    into relay from postrider.relay r where r.slot = relay_name;
+    if not found or relay.has_sent then
+        return found;
+    elsif relay.source = 'polling' then
+        return exists (select from postrider.poller p where p.slot = relay_name and p.server_start is not null);
+    end if;
+    return relay.has_started;
+end
+$$;
+comment on function postrider.has_taken_over is 'Internal: says whether a relay has ever run or had a backfill.';
+
+-- The second trigger fires for an update of a recent row version, in a transaction that has inserted an event. In a table with
+-- a due time, it fires for every update, unless postrider.correct_timers is on. Its arguments are the columns that make up a
+-- message. They are only text, so the trigger does not keep a column from being altered. Two further arguments are optional:
+--
+-- - The first can be {"due": {"paths": [[COLUMN, MEMBER, ...], ...], "time": COLUMN}}. The paths lead to due times or to
+--   delays, which count from the column "time".
+-- - The last can be {"only": {COLUMN: [TEXT, ...]}}, the filters that make a row an event. The text null stands for NULL.
 create or replace function postrider.refuse_changed_event() returns trigger
-language plpgsql set search_path = pg_catalog, pg_temp as $$
+language plpgsql set search_path = pg_catalog, pg_temp set timezone = 'UTC' set intervalstyle = postgres
+set plan_cache_mode = force_generic_plan as $$
 declare
     own_id constant bigint := pg_current_xact_id()::text::bigint;
+    is_new boolean := false;
+    is_pending boolean := false;
+    timer jsonb;
+    path jsonb;
+    due text;
+    written timestamptz;
+    unguarded jsonb;
     comparisons text;
     changed text;
     is_event boolean;
 begin
     -- A version that is visible although its writer is in progress belongs to this transaction, or to one of its savepoints.
-    begin
-        if pg_xact_status((own_id + ((old.xmin::text::bigint - own_id) & 4294967295))::text::xid8) is distinct from 'in progress' then
-            return new;
-        end if;
-    exception when invalid_parameter_value then
-        -- The ID of a frozen row can seem to be in the future.
+    if current_setting('postrider.has_event', true) = 'on' and age(old.xmin) <= 0 then
+        begin
+            is_new := pg_xact_status((own_id + ((old.xmin::text::bigint - own_id) & 4294967295))::text::xid8)
+                is not distinct from 'in progress';
+        exception when invalid_parameter_value then
+            -- The ID of a frozen row can seem to be in the future.
+            null;
+        end;
+    end if;
+    if not is_new and starts_with(tg_argv[0], '{"due":')
+        and current_setting('postrider.correct_timers', true) is distinct from 'on' then
+        timer := tg_argv[0]::jsonb -> 'due';
+        for number in 0 .. jsonb_array_length(timer -> 'paths') - 1 loop
+            path := timer -> 'paths' -> number;
+            begin
+                execute format('select to_jsonb(($1).%I) #>> array[]::text[]', path ->> 0) into due using old;
+                if jsonb_array_length(path) > 1 then
+                    due := due::json #>> array(select jsonb_array_elements_text(path - 0));
+                end if;
+                if due ~ '^([0-9]+-[0-9][0-9]-[0-9][0-9]|infinity$)' then
+                    is_pending := due::timestamptz > clock_timestamp();
+                elsif due ~ '^[0-9]+( day|([.][0-9]+)?:)' and due ~ '[1-9]' then
+                    if timer ->> 'time' is not null then
+                        execute format('select ($1).%I::timestamptz', timer ->> 'time') into written using old;
+                    end if;
+                    -- Without the row's time, a delay is not known to be over.
+                    is_pending := written is null
+                        or written + regexp_replace(due, '^([0-9]+)[.](?=[0-9]+:)', E'\\1 days ')::interval > clock_timestamp();
+                end if;
+            exception when undefined_column or data_exception or cannot_coerce then
+                -- The relay does not schedule a row whose due time it cannot read.
+                null;
+            end;
+            exit when is_pending;
+        end loop;
+    end if;
+    if not (is_new or is_pending) then
         return new;
-    end;
+    end if;
+    -- Planning the comparison below costs far more than an update, so first compare the rows with NULL in the unguarded columns.
+    -- A column of a domain keeps its value, because it may not allow NULL.
+    select coalesce(jsonb_object_agg(attname, null::text), '{}') into unguarded from pg_attribute
+    where attrelid = tg_relid and attnum > 0 and attname::text <> all (tg_argv)
+        and (select typtype from pg_type where oid = atttypid) <> 'd';
+    if record_image_eq(jsonb_populate_record(old, unguarded), jsonb_populate_record(new, unguarded)) then
+        return new;
+    end if;
     -- Binary images can be compared for every type. A BEFORE trigger does not see the new value of a generated column.
     select string_agg(format('case when record_image_ne(row(($1).%1$I), row(($2).%1$I)) then %1$L end', attname), ', ')
     into comparisons from pg_attribute
@@ -141,21 +212,28 @@ begin
             null;
         end;
     end if;
-    if changed is not null and is_event is not false then
+    if changed is null or is_event is false then
+        return new;
+    elsif is_new then
         raise check_violation using
             message = format('cannot change the column %I of an event in the transaction that inserts it', changed),
             detail = format('Postrider publishes a row of %s as it was inserted, so consumers would get the old value.', tg_relid::regclass),
             hint = 'Insert the row when all its values are known. To replace an event, insert another one.',
             schema = tg_table_schema, table = tg_table_name, column = changed;
     end if;
-    return new;
+    raise check_violation using
+        message = format('cannot change the column %I of a scheduled event that is not due yet', changed),
+        detail = format('Postrider publishes a row of %s as it was inserted, at its original due time.', tg_relid::regclass),
+        hint = 'Replace the event with postrider.schedule, or call postrider.cancel and insert another one. To correct the content, '
+            'but not the due time, use SET LOCAL postrider.correct_timers = on, and afterwards run postrider scheduled remap.',
+        schema = tg_table_schema, table = tg_table_name, column = changed;
 end
 $$;
 comment on function postrider.refuse_changed_event is
-    'Internal: the trigger that keeps a transaction from changing an event that it has inserted.';
+    'Internal: the trigger that refuses to change an event in the transaction that inserts it, or before it is due.';
 
--- Every role that inserts an event or attaches a partition needs these.
-grant execute on function postrider.note_event, postrider.refuse_changed_event to public;
+-- Every role that inserts or updates an event, or attaches a partition, needs these.
+grant execute on function postrider.note_event, postrider.has_taken_over, postrider.refuse_changed_event to public;
 
 -- A request whose argument has the member "applied" only announces a change that postrider.decide has already made, or
 -- carries an erasure.
@@ -213,6 +291,8 @@ create table if not exists postrider.relay (
     --   empty        true if no table had a row
     --   given_up     true if an operator has given up all older rows, and false if nobody has decided about the rows;
     --                null if only some rows were skipped, or if a release before 0.7 has written the range
+    --   tables       the names of the outbox tables at that time
+    --   settled_before  for a dismissed gap, a time before which every row was delivered or given up
     --   closed       true once the range yields no more receipts
     -- Any other element has "empty": true, so that it is not taken for a range, and one of these members:
     --   selection    {only, values}: the filters and the status values with which the relay has selected rows
@@ -231,7 +311,10 @@ create table if not exists postrider.relay (
     --   unsettled    the requests up to that one that still have an event at the broker
     --   erasures     true if it may read the requests, which it needs in order to follow erasures
     --   delivered    {"ID": N}: for each erasure that came too late, how many of its unstored events the broker has confirmed
-    decisions_seen    jsonb
+    decisions_seen    jsonb,
+    identity          uuid,                 -- of this installation; a copy gets its own from `postrider identity new`
+    -- The brokers to which the relay may publish, as an array of {vhost, addresses, names}. The names are RabbitMQ's cluster names.
+    brokers           jsonb
 );
 
 if not exists (select from pg_class where relnamespace = to_regnamespace('postrider') and relname = 'relay'
@@ -245,7 +328,7 @@ if exists (select from pg_class c where c.relnamespace = to_regnamespace('postri
     and not array(select attname::text from pg_attribute where attrelid = c.oid) @>
         '{confirmed_xid, confirmed_at, delivered_lsn, existing_rows, existing_sent, existing_lsn, coverage, gap_details,
         gap_from, gap_to, source, acknowledged_lsn, replays, skipped, resume, existing_positions, written_at,
-        last_decision, decisions_seen}') then
+        last_decision, decisions_seen, identity, brokers}') then
     step := 'columns of the table postrider.relay';
     alter table postrider.relay
         add column if not exists confirmed_xid xid8,
@@ -266,7 +349,9 @@ if exists (select from pg_class c where c.relnamespace = to_regnamespace('postri
         add column if not exists existing_positions int8multirange,
         add column if not exists written_at timestamptz,
         add column if not exists last_decision bigint,
-        add column if not exists decisions_seen jsonb;
+        add column if not exists decisions_seen jsonb,
+        add column if not exists identity uuid,
+        add column if not exists brokers jsonb;
 end if;
 
 -- A relay stores up to ten positions per second. Each position is a new row that replaces the previous one. While an old
@@ -568,6 +653,76 @@ if not exists (select from pg_class where relnamespace = to_regnamespace('postri
     comment on table postrider.pruned is 'Internal: how far each outbox table has been pruned, for replay and verify.';
 end if;
 
+-- With this record, `postrider erase` finds the archives and former outbox tables that its configuration does not name.
+create table if not exists postrider.payload_table (
+    slot       text not null,
+    name       text not null,               -- the table's name, and its OID, which identifies it after a rename
+    relation   oid not null,
+    is_archive boolean not null,
+    written_by xid not null default pg_current_xact_id()::xid,  -- differs from xmin in a copy, where the OID is meaningless
+    primary key (slot, name)
+);
+
+if not exists (select from pg_class where relnamespace = to_regnamespace('postrider') and relname = 'payload_table'
+    and (obj_description(oid, 'pg_class') is not null or not pg_has_role(relowner, 'usage'))) then
+    step := 'comment on the table postrider.payload_table';
+    comment on table postrider.payload_table is 'Internal: the tables that have received the payloads of each relay.';
+end if;
+
+grant select on postrider.payload_table to public;
+
+create or replace function postrider.payload_tables() returns table (slot text, relation oid, is_archive boolean)
+language plpgsql stable set search_path = pg_catalog, pg_temp as $$
+begin
+    return query select p.slot, t.id, p.is_archive from postrider.payload_table p,
+        coalesce((select c.oid from pg_class c where c.oid = p.relation and c.relkind in ('r', 'p') and p.written_by = p.xmin),
+            postrider.find_table(p.name)) t (id)
+        where t.id is not null;
+end
+$$;
+comment on function postrider.payload_tables is 'Internal: lists the tables of postrider.payload_table that still exist.';
+
+-- Only a role that may read the relays' records can add a table, and only one that it may change itself, unless it may also
+-- update those records. The call also refreshes the names and OIDs, and forgets the tables that were dropped.
+create or replace function postrider.record_payload_tables(relay_slot text, outboxes text[], archive text) returns void
+language plpgsql security definer set search_path = pg_catalog, pg_temp as $$
+declare
+    caller name := coalesce(nullif(current_setting('role'), 'none'), session_user);
+    wanted postrider.payload_table[];
+    is_locked boolean;
+begin
+    if not has_table_privilege(caller, 'postrider.relay', 'select') then
+        return;
+    end if;
+    -- The first pass takes no lock, because most calls change nothing.
+    foreach is_locked in array array[false, true] loop
+        if is_locked then
+            perform pg_advisory_xact_lock(hashtextextended('postrider payload tables', 0));
+        end if;
+        wanted := array(
+            select row(relay_slot, t.relation::regclass::text, t.relation, bool_and(t.is_archive), null)::postrider.payload_table
+            from (select p.relation, p.is_archive from postrider.payload_tables() p where p.slot = relay_slot
+                union all
+                select id, given.name is not distinct from archive
+                from unnest(array_append(outboxes, archive)) given (name), postrider.find_table(given.name) id
+                where id is not null and (has_table_privilege(caller, 'postrider.relay', 'update')
+                    or has_table_privilege(caller, id, 'insert, delete'))) t
+            group by t.relation);
+        if not exists (select from unnest(wanted) w
+            full join (select * from postrider.payload_table where slot = relay_slot and written_by = xmin) p using (name, relation)
+            where w.slot is null or p.slot is null)
+        then
+            return;
+        end if;
+    end loop;
+    delete from postrider.payload_table where slot = relay_slot;
+    insert into postrider.payload_table (slot, name, relation, is_archive) select slot, name, relation, is_archive from unnest(wanted);
+end
+$$;
+comment on function postrider.record_payload_tables is 'Internal: adds outbox tables and an archive to postrider.payload_table.';
+
+grant execute on function postrider.payload_tables, postrider.record_payload_tables to public;
+
 -- The configuration describes the consumers. With this record, a command notices that its configuration lacks one.
 create table if not exists postrider.consumer (
     slot       text not null,
@@ -577,17 +732,31 @@ create table if not exists postrider.consumer (
     bindings   text[] not null,
     partitions integer,
     has_inbox  boolean not null,
-    started    boolean not null default false,    -- its queue has been bound
-    since      timestamptz,                       -- it must have the events from this time on; null for all
+    started    boolean not null default false,    -- its queue has been bound, and no pattern awaits its history
+    since      timestamptz,                       -- the earliest start of its patterns; null for all events
     holds_back text,                              -- why it held back the last attempt to prune
     complete_until timestamptz,                   -- another relay of the same table may prune only the rows before this time
+    handled_until  timestamptz,                   -- when it handled the last of the pruned events, by its inbox's clock
+    patterns   jsonb,                             -- for each pattern, the periods whose events it must have
+    binding_owner text,                           -- the argument that marks this relay's bindings
+    predates_link boolean not null default false, -- release 0.14 has set it up, and its inbox does not record this outbox yet
     primary key (slot, name)
 );
 
 if exists (select from pg_class c where c.relnamespace = to_regnamespace('postrider') and c.relname = 'consumer'
-    and not array(select attname::text from pg_attribute where attrelid = c.oid) @> '{complete_until}') then
+    and not array(select attname::text from pg_attribute where attrelid = c.oid) @> '{complete_until, handled_until, patterns, binding_owner, predates_link}') then
     step := 'columns of the table postrider.consumer';
-    alter table postrider.consumer add column if not exists complete_until timestamptz;
+    alter table postrider.consumer add column if not exists complete_until timestamptz,
+        add column if not exists handled_until timestamptz,
+        add column if not exists patterns jsonb, add column if not exists binding_owner text;
+    alter table postrider.consumer add column if not exists predates_link boolean not null default true;
+    alter table postrider.consumer alter predates_link set default false;
+    -- Release 0.14.0 has one start for all patterns, which its commands can still move during the upgrade.
+    update postrider.consumer c set patterns = (
+        select jsonb_agg(jsonb_build_object('exchange', c.exchange, 'pattern', pattern, 'state', 'bound',
+            'since_us', case when isfinite(c.since) then (extract(epoch from c.since) * 1000000)::bigint end))
+        from unnest(c.bindings) pattern)
+    where c.started and c.patterns is null;
 end if;
 
 if not exists (select from pg_class where relnamespace = to_regnamespace('postrider') and relname = 'consumer'
@@ -751,13 +920,14 @@ if exists (select from pg_proc where pronamespace = to_regnamespace('postrider')
     $$;
 end if;
 
--- The arguments are the table's columns, with the same types and defaults; name those after the payload.
+-- The arguments are the table's columns, with the same types and defaults; name those after the payload. The body makes the
+-- id, because the server would parse and plan a parameter's default for every call that is not prepared.
 create or replace function postrider.emit(
     aggregate_type text,
     aggregate_id   text,
     event_type     text,
     payload        json,
-    id             uuid default (lpad(to_hex(floor(date_part('epoch',clock_timestamp()) * 1000)::bigint),12,'0') || '7' || substr(gen_random_uuid()::text,16))::uuid,
+    id             uuid default null,
     event_version  integer default 1,
     headers        jsonb default null,
     occurred_at    timestamptz default now(),
@@ -775,6 +945,16 @@ declare
     seqscan text;
     was_cancelled boolean;
 begin
+    -- A body is not checked against the server's functions when a dump is restored, so it may name one of PostgreSQL 18.
+    if pg_catalog.current_setting('server_version_num')::integer >= 180000 then
+        emit.id := coalesce(emit.id, pg_catalog.uuidv7());
+    else
+        -- The names are qualified, because the function runs with its caller's search path.
+        emit.id := coalesce(emit.id, (
+            pg_catalog.lpad(pg_catalog.to_hex(
+                pg_catalog.floor(pg_catalog.date_part('epoch', pg_catalog.clock_timestamp()) * 1000)::bigint), 12, '0')
+            || '7' || pg_catalog.substr(pg_catalog.gen_random_uuid()::text, 16))::uuid);
+    end if;
     -- This statement does not name due_at, which the outbox of an earlier release lacks.
     if emit.due_at is null then
         insert into postrider.outbox (
@@ -904,7 +1084,7 @@ create or replace function postrider.schedule(
     payload        json,
     due_at         timestamptz,
     name           text default null,
-    id             uuid default (lpad(to_hex(floor(date_part('epoch',clock_timestamp()) * 1000)::bigint),12,'0') || '7' || substr(gen_random_uuid()::text,16))::uuid,
+    id             uuid default null,
     event_version  integer default 1,
     headers        jsonb default null,
     occurred_at    timestamptz default now(),
@@ -921,6 +1101,8 @@ begin
         raise null_value_not_allowed using message = 'due_at must not be null',
             hint = 'Use postrider.emit to send an event at once, or postrider.cancel to stop a timer.';
     end if;
+    id := coalesce(id,
+        (lpad(to_hex(floor(date_part('epoch', clock_timestamp()) * 1000)::bigint), 12, '0') || '7' || substr(gen_random_uuid()::text, 16))::uuid);
     perform postrider.replace_timer(aggregate_type, aggregate_id, coalesce(name, event_type), id, due_at);
     return postrider.emit(aggregate_type, aggregate_id, event_type, payload, id, event_version, headers, occurred_at,
         aggregate_seq, correlation_id, causation_id, traceparent, routing_key, exchange, content_type, due_at);
@@ -1239,7 +1421,7 @@ $$;
 comment on function postrider.emitted() is 'Returns the events in postrider.outbox, for an application''s tests.';
 
 -- Raise the version in each release that changes a file other than those of the inbox.
-create or replace function postrider.schema_version() returns integer language sql immutable as $$ select 17 $$;
+create or replace function postrider.schema_version() returns integer language sql immutable as $$ select 18 $$;
 comment on function postrider.schema_version() is
     'Returns the version of the objects in this schema, except those of the inbox.';
 

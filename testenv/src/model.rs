@@ -15,7 +15,7 @@
 //! | `lifecycle`, `reference` | The model |
 //! | `generate`, `pairs` | Chooses and simplifies sequences, and counts the [`Pairs`] of steps that they cover |
 //! | `rollout` | The steps and the model of a [`Rollout`], in which outbox tables come and go |
-//! | `joining` | A [`Joining`], in which a consumer starts with the history under traffic |
+//! | `joining` | A [`Joining`], in which a consumer starts with the history, and the sections are then edited, under traffic |
 //! | `driver` | Performs the steps and compares the system with the model |
 
 mod driver;
@@ -40,6 +40,7 @@ use self::step::{Shape, Step};
 use crate::LIMIT;
 
 pub use generate::Generator;
+pub use joining::edits::Edits;
 pub use joining::{Disturbance, Joining};
 pub use pairs::Pairs;
 pub use rollout::Rollout;

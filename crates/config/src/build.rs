@@ -1,6 +1,5 @@
 //! Builds the settings of the relay, PostgreSQL and RabbitMQ crates from the configuration.
 
-use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::time::Duration;
 
 use postrider_postgres::outbox_table::WHOLE_ROW_BYTES;
@@ -11,7 +10,7 @@ use postrider_relay as relay;
 use postrider_relay::{CONTENT_ENCODING, REPLY_TO};
 
 use crate::{
-    Config, ConfigError, ExtraRoute, Message, MessageFormat, SecretUrl, TableRoute, split_type_name,
+    Config, ConfigError, ExtraRoute, Message, MessageFormat, SecretUrl, TableRoute, recorded, split_type_name,
 };
 
 /// Returns the PostgreSQL connection settings.
@@ -44,6 +43,7 @@ pub fn target(config: &Config) -> Result<RelayTarget, ConfigError> {
     target.has_no_due_time = target.due != outbox.due;
     target.filters = outbox.filters().map(|(column, text)| (column.to_owned(), text.to_owned())).collect();
     target.layout.clone_from(&outbox.layout);
+    target.framework_filter.clone_from(&outbox.framework_filter);
     let routes = std::iter::once(config).chain(config.routes.iter().map(|route| &route.config));
     target.message_ids = routes.map(|route| route.message.id.clone()).collect();
     target.uuids = uuids(config);
@@ -185,7 +185,7 @@ pub fn mapping(config: &Config) -> relay::MappingSettings {
     }
 }
 
-/// Returns what the database records about the configured tables.
+/// Returns what the database records about the configured tables and settings.
 pub fn listed_tables(config: &Config) -> Listed {
     let route_of = |table: &TableName| {
         let text = |template: &Option<relay::Template>| template.as_ref().map(ToString::to_string);
@@ -193,20 +193,7 @@ pub fn listed_tables(config: &Config) -> Listed {
         own.map(|route| Route { exchange: text(&route.exchange), routing_key: text(&route.routing_key) })
     };
     let tables = config.outbox.table.iter().map(|table| (table.clone(), route_of(table).unwrap_or_default()));
-    Listed::new(tables, mapping_hash(config))
-}
-
-/// A value that is equal for two processes only if they build the same messages from the rows of a table, given the same
-/// route for that table. It may differ between versions.
-fn mapping_hash(config: &Config) -> String {
-    let mut settings = mapping(config);
-    (settings.tables, settings.routes) = Default::default();
-    for route in &mut settings.further {
-        (route.mapping.tables, route.mapping.routes) = Default::default();
-    }
-    let mut hasher = DefaultHasher::new();
-    format!("{settings:?}").hash(&mut hasher);
-    format!("{:016x}", hasher.finish())
+    Listed::new(tables, recorded::mapping(&config.recorded), config.recorded.clone(), config.runs_relay)
 }
 
 fn extra_route(route: &ExtraRoute) -> relay::ExtraRoute {
@@ -220,7 +207,6 @@ fn extra_route(route: &ExtraRoute) -> relay::ExtraRoute {
 /// Returns the templates for the message properties and headers.
 fn properties(message: &Message) -> relay::Shape {
     let type_names = message.type_names.iter().filter_map(|text| split_type_name(text));
-    // A setting that is not used gets no entry, so that it has no effect on `mapping_hash`.
     let reserved = [(REPLY_TO, &message.reply_to), (CONTENT_ENCODING, &message.content_encoding)]
         .into_iter()
         .filter(|(_, template)| template.constant() != Some(""))

@@ -1,5 +1,8 @@
 //! Parses `[[consumer]]` sections, which describe the consumers of the relay's events.
 
+pub(crate) mod inbox;
+
+use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::num::NonZeroU16;
 use std::path::{Path, PathBuf};
@@ -11,6 +14,7 @@ use serde::{Deserialize, Serialize};
 use toml::Spanned;
 use toml::de::{DeValue, ValueDeserializer};
 
+use self::inbox::InboxLocation;
 use crate::origin::Origin;
 use crate::{Config, ConfigError, SecretUrl};
 
@@ -40,19 +44,6 @@ pub struct Consumer {
     printed: String,
 }
 
-/// The database that has a consumer's inbox.
-#[derive(Clone, Debug)]
-pub enum InboxLocation {
-    /// The consumer has no inbox, or one that the relay's operators cannot reach.
-    None,
-    /// The database of the outbox.
-    Outbox,
-    Other {
-        url: SecretUrl,
-        password: Option<Password>,
-    },
-}
-
 /// The section as it is written.
 #[derive(Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
@@ -79,26 +70,65 @@ enum Patterns {
 }
 
 #[derive(Clone, Deserialize, Serialize)]
-#[serde(untagged, expecting = "expected the URL of the consumer's database, true or false")]
+#[serde(untagged, expecting = "expected the name or the URL of the consumer's database, true or false")]
 enum Inbox {
     InOutboxDatabase(bool),
-    Url(String),
+    Text(String),
 }
 
-/// Parses the sections of the file in `folder`. `origin` maps a byte offset to its line.
+/// The variable that overrides the `inbox` of a consumer.
+fn inbox_variable(name: &str) -> String {
+    let name = name.replace(|c: char| !c.is_ascii_alphanumeric(), "_").to_ascii_uppercase();
+    format!("POSTRIDER_CONSUMER_{name}_INBOX")
+}
+
+/// Whether a variable's name has that form.
+pub(crate) fn is_inbox_variable(variable: &str) -> bool {
+    variable.starts_with("POSTRIDER_CONSUMER_") && variable.ends_with("_INBOX")
+}
+
+/// Fails unless each of these variables names exactly one consumer. A misspelt one would leave the file's inbox in use.
+pub(crate) fn check_variables(
+    inboxes: &BTreeMap<&str, &str>,
+    consumers: &[Consumer],
+) -> Result<(), ConfigError> {
+    let known: Vec<_> = consumers.iter().map(|consumer| inbox_variable(&consumer.name)).collect();
+    for variable in inboxes.keys() {
+        let cause = match known.iter().filter(|known| known == variable).count() {
+            1 => continue,
+            0 if known.is_empty() => "the configuration has no [[consumer]] section".to_owned(),
+            0 => format!("it names no consumer; expected one of {}", known.join(", ")),
+            _ => "it fits the names of several consumers; set inbox in their sections".to_owned(),
+        };
+        return Err(ConfigError(format!("read {variable}: {cause}")));
+    }
+    Ok(())
+}
+
+/// Parses the sections of the file in `folder`. `origin` maps a byte offset to its line. `inboxes` has the variables that
+/// override an `inbox`.
 pub(crate) fn read(
     tables: Vec<Spanned<DeValue<'_>>>,
     folder: &Path,
     origin: &dyn Fn(usize) -> Origin,
+    inboxes: &BTreeMap<&str, &str>,
 ) -> Result<Vec<Consumer>, ConfigError> {
     let mut consumers: Vec<Consumer> = Vec::new();
     for table in tables {
         let start = table.span().start;
         let problem =
             |at: usize, what: &str| ConfigError(format!("read the consumer from {}: {what}", origin(at)));
-        let section = Section::deserialize(ValueDeserializer::from(table))
+        let mut section = Section::deserialize(ValueDeserializer::from(table))
             .map_err(|error| problem(error.span().map_or(start, |span| span.start), error.message()))?;
-        let consumer = section.into_consumer(folder, &origin(start)).map_err(|what| problem(start, &what))?;
+        let (mut from, variable) = (origin(start).to_string(), inbox_variable(&section.name));
+        if let Some(&text) = inboxes.get(&*variable) {
+            // The file's password belongs to the file's server.
+            (section.inbox, section.inbox_password_file) = (Some(Inbox::Text(text.to_owned())), None);
+            from = format!("{from} and {variable}");
+        }
+        let consumer = section
+            .into_consumer(folder, &from)
+            .map_err(|what| ConfigError(format!("read the consumer from {from}: {what}")))?;
         if consumers.iter().any(|other| other.name == consumer.name) {
             let what =
                 format!("another section has the name {:?}; list all of its patterns in one", consumer.name);
@@ -117,7 +147,7 @@ pub(crate) fn read(
 }
 
 impl Section {
-    fn into_consumer(mut self, folder: &Path, origin: &Origin) -> Result<Consumer, String> {
+    fn into_consumer(mut self, folder: &Path, origin: &str) -> Result<Consumer, String> {
         let texts = [
             ("name", Some(&self.name)),
             ("queue", self.queue.as_ref()),
@@ -137,9 +167,6 @@ impl Section {
             return Err("hash_header needs partitions".to_owned());
         }
         let inbox = self.inbox_location(folder)?;
-        if let InboxLocation::Other { url, .. } = &inbox {
-            self.inbox = Some(Inbox::Url(url.to_string()));
-        }
         let mut printed = format!("\n[[consumer]]  # {origin}\n");
         for (key, value) in toml::Table::try_from(&self).map_err(|error| error.to_string())? {
             writeln!(printed, "{key} = {value}").expect("writing to a String cannot fail");
@@ -152,6 +179,9 @@ impl Section {
             return Err(
                 "bind is empty, so the queue would receive nothing; write [\"#\"] for all events".to_owned()
             );
+        }
+        for pattern in &bind {
+            check_pattern(pattern).map_err(|what| format!("the pattern {pattern:?} in bind {what}"))?;
         }
         Ok(Consumer {
             queue: self.queue.unwrap_or_else(|| self.name.clone()),
@@ -169,21 +199,39 @@ impl Section {
         })
     }
 
-    /// The password file is not read here, because most commands and relays never connect to an inbox.
-    fn inbox_location(&self, folder: &Path) -> Result<InboxLocation, String> {
+    /// Parses `inbox`, and masks its password for printing.
+    fn inbox_location(&mut self, folder: &Path) -> Result<InboxLocation, String> {
         let password = self.inbox_password_file.as_ref().map(|file| Password::File(folder.join(file)));
-        match (self.inbox.clone(), password) {
-            (Some(Inbox::Url(url)), password) => {
-                let url = SecretUrl::new(url.trim());
-                if url.expose().is_empty() {
-                    return Err("inbox is empty; write false if the consumer has none".to_owned());
-                }
-                Ok(InboxLocation::Other { url, password })
+        match &mut self.inbox {
+            Some(Inbox::Text(text)) => {
+                let location = InboxLocation::parse(text.trim(), password);
+                *text = SecretUrl::new(text.trim()).to_string();
+                location
             }
-            (_, Some(_)) => Err("inbox_password_file needs a URL in inbox".to_owned()),
-            (Some(Inbox::InOutboxDatabase(false)), None) => Ok(InboxLocation::None),
-            (Some(Inbox::InOutboxDatabase(true)) | None, None) => Ok(InboxLocation::Outbox),
+            Some(Inbox::InOutboxDatabase(false)) => InboxLocation::parse("false", password),
+            Some(Inbox::InOutboxDatabase(true)) | None => InboxLocation::parse("true", password),
         }
+    }
+}
+
+/// Refuses slips that RabbitMQ would bind literally, so that the queue stays empty and its rows are pruned. Wildcards are checked
+/// when the queue is declared, because their meaning depends on the type of the exchange.
+fn check_pattern(pattern: &str) -> Result<(), &'static str> {
+    let is_invisible = |c: char| c.is_control() || matches!(c, '\u{200b}' | '\u{2060}' | '\u{feff}');
+    if pattern.contains([',', ';']) {
+        Err(
+            "has a comma or a semicolon; write several patterns as a list, such as [\"order.#\", \"invoice.paid\"]",
+        )
+    } else if pattern.split('.').any(|word| word != word.trim()) {
+        Err("has a space before or after a word; remove it")
+    } else if pattern.contains(is_invisible) {
+        Err("has an invisible character; type it again")
+    } else if pattern.starts_with(['"', '\'', '[', '“', '‘']) {
+        Err("begins with a quote or a bracket, which would be part of the routing key; remove it")
+    } else if !pattern.is_empty() && pattern.split('.').any(str::is_empty) {
+        Err("has a dot without a word beside it; write * for one word or # for any number")
+    } else {
+        Ok(())
     }
 }
 
@@ -208,15 +256,8 @@ impl Consumer {
 
     /// The connection settings of its inbox, if that is in a database of its own.
     pub fn inbox_server(&self) -> Result<Option<Server>, ConfigError> {
-        let InboxLocation::Other { url, password } = &self.inbox else { return Ok(None) };
-        let server = Server::parse(url.expose())
-            .map_err(|error| ConfigError(format!("read the inbox of the consumer {:?}: {error}", self.name)))?
-            .with_url_name("consumer.inbox")
-            .allow_pooler();
-        Ok(Some(match password {
-            Some(password) => server.with_password(password.clone()),
-            None => server,
-        }))
+        let InboxLocation::Other(other) = &self.inbox else { return Ok(None) };
+        other.server(&self.name).map(Some)
     }
 
     /// The section with its password masked.

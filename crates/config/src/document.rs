@@ -9,7 +9,7 @@ use toml::{Spanned, Table, Value};
 use crate::key::{DefaultValue, Key};
 use crate::keys::KEYS;
 use crate::origin::{Origin, Values};
-use crate::{Config, ConfigError, preset};
+use crate::{Config, ConfigError, preset, recorded};
 
 /// Returns the default value of every key that has one.
 pub(crate) fn defaults() -> Values {
@@ -75,11 +75,13 @@ pub(crate) fn to_config(values: &Values) -> Config {
     }
     let mut config = Config::deserialize(Value::from(sections)).expect("every value was validated");
     config.outbox.normalize();
+    config.recorded = recorded::of_values(values, &defaults());
     if let (Value::String(id), Origin::Preset { name, .. }) = &values["message.id"] {
         config.message.uuid_preset = id.contains("|uuid").then_some(name);
     }
     if let Some(name) = values["outbox.preset"].0.as_str().filter(|name| *name != "none") {
         config.outbox.layout = Some(format!("outbox.preset = {name}"));
+        config.outbox.framework_filter = crate::preset::outbox_filter(name);
     }
     config
 }

@@ -22,6 +22,7 @@ mod options;
 mod origin;
 mod outbox;
 mod preset;
+pub mod recorded;
 mod render;
 mod route;
 mod secret;
@@ -35,12 +36,14 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use postrider_credentials::Password;
+use postrider_postgres::preflight::tables::settings::Settings;
 use postrider_relay::{HeaderTemplate, QuarantineScope, Template, Unrouted};
 use serde::{Deserialize, Deserializer};
 
 use crate::age::age;
 
-pub use consumer::{Consumer, InboxLocation};
+pub use consumer::Consumer;
+pub use consumer::inbox::{InboxLocation, InboxLogin, OtherDatabase};
 pub use load::{Loaded, Sources};
 pub use outbox::{Outbox, TableRoute};
 pub use preset::{OUTBOX as OUTBOX_PRESETS, documents as preset_documents};
@@ -70,6 +73,15 @@ pub struct Config {
     /// The `[[consumer]]` sections.
     #[serde(skip)]
     pub consumers: Vec<Consumer>,
+    /// The settings that the database records.
+    #[serde(skip)]
+    pub(crate) recorded: Settings,
+    /// This is the configuration of `postrider run`, and not of a command that takes the slot for a while.
+    #[serde(skip)]
+    pub runs_relay: bool,
+    /// The values of `--accept-difference`.
+    #[serde(skip)]
+    pub accepted_differences: Vec<String>,
 }
 
 /// A `[[route]]` section, which publishes an additional message for matching events.
@@ -259,6 +271,11 @@ pub struct Recover {
 }
 
 impl Config {
+    /// Whether the operator has said that this setting is meant to differ from the database's record.
+    pub fn accepts_difference(&self, key: &str) -> bool {
+        self.accepted_differences.iter().any(|accepted| accepted == key)
+    }
+
     /// Whether the relay recovers by itself. Only an operator can decide about rows whose filtered columns may have changed
     /// since the insert, and about events that would get new ids, which no inbox recognizes as duplicates.
     pub fn recovers(&self) -> bool {

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
-use postrider_credentials::Password;
+use postrider_credentials::{Password, libpq};
 use toml::Value;
 
 use crate::document::{
@@ -18,6 +18,7 @@ use crate::document::{
 use crate::keys::KEYS;
 use crate::options::Options;
 use crate::origin::{Origin, Values};
+use crate::syntax::without_context;
 use crate::{Config, ConfigError, Consumer, SecretUrl, check, consumer, route};
 
 /// The prefix of the environment variables.
@@ -68,6 +69,15 @@ impl Loaded {
 impl Sources {
     /// Reads, merges and validates all sources.
     pub fn load(self) -> Result<Loaded, ConfigError> {
+        self.read(true)
+    }
+
+    /// Like [`Self::load`], but opens no password file, certificate or key.
+    pub fn load_without_secrets(self) -> Result<Loaded, ConfigError> {
+        self.read(false)
+    }
+
+    fn read(self, has_secrets: bool) -> Result<Loaded, ConfigError> {
         let mut values = defaults();
         let (mut warnings, mut routes, mut consumers) = (Vec::new(), Vec::new(), Vec::new());
         let variables = prefixed(self.variables)?;
@@ -78,21 +88,35 @@ impl Sources {
         let (named, inbox_url) =
             (variable("CONFIG").map(PathBuf::from), variable("INBOX_URL").map(SecretUrl::new));
         let options = Options::new(self.file.as_deref(), &self.set);
+        let inboxes = variables.iter().filter(|(name, _)| consumer::is_inbox_variable(name));
+        let inboxes: BTreeMap<_, _> =
+            inboxes.map(|(name, text)| (name.as_str(), variables::clean(text, None))).collect();
         if let Some(path) = self.file.or(named) {
-            (routes, consumers) = read_file(&path, &mut values)?;
+            (routes, consumers) = read_file(&path, &mut values, &inboxes)?;
         }
+        consumer::check_variables(&inboxes, &consumers)?;
+        let is_url_replaced =
+            is_from_file(&values, "postgres.url") && variables.contains_key("POSTRIDER_POSTGRES_URL");
         read_variables(&variables, &mut values, &mut warnings)?;
         for setting in &self.set {
             read_set(setting, &mut values)?;
         }
-        check_urls(&mut values)?;
+        check_urls(&mut values, has_secrets)?;
         apply_presets(&mut values);
         limit_extra_lanes(&mut values);
         let mut config = to_config(&values);
-        config.postgres.password = password(config.postgres.password_file.as_deref(), "postgres")?;
-        config.rabbitmq.password = password(config.rabbitmq.password_file.as_deref(), "rabbitmq")?;
+        config.postgres.password =
+            password(config.postgres.password_file.as_deref(), "postgres", has_secrets)?;
+        config.rabbitmq.password =
+            password(config.rabbitmq.password_file.as_deref(), "rabbitmq", has_secrets)?;
         check::check(&config, &values).map_err(|error| ConfigError(error.to_string()))?;
         config.routes = routes.iter().map(|route| route.to_config(&values)).collect::<Result<_, _>>()?;
+        route::record(&mut config);
+        if let Some(url) = &config.postgres.url {
+            for consumer in &mut consumers {
+                consumer.inbox.follow(url, config.postgres.password.as_ref(), is_url_replaced);
+            }
+        }
         config.consumers = consumers;
         mask(&mut values);
         Ok(Loaded { config, values, routes, inbox_url, options, warnings })
@@ -100,10 +124,15 @@ impl Sources {
 }
 
 /// Checks the URLs that are in effect. One that has been overridden may name files that only a service can open.
-fn check_urls(values: &mut Values) -> Result<(), ConfigError> {
+fn check_urls(values: &mut Values, has_secrets: bool) -> Result<(), ConfigError> {
     for key in KEYS.iter().filter(|key| key.secret()) {
         if let Some((value, origin)) = values.remove(&key.path()) {
-            insert(key, key.check_urls(value), origin, values)?;
+            let checked = if has_secrets || key.section != "postgres" {
+                key.check_urls(value)
+            } else {
+                libpq::check(value.as_str().unwrap_or_default()).map(|_| value).map_err(without_context)
+            };
+            insert(key, checked, origin, values)?;
         }
     }
     Ok(())
@@ -140,7 +169,7 @@ fn read_variables(
 ) -> Result<(), ConfigError> {
     for (variable, text) in variables {
         let name = variable[PREFIX.len()..].to_ascii_lowercase();
-        if name == "config" || name == "inbox_url" {
+        if name == "config" || name == "inbox_url" || consumer::is_inbox_variable(variable) {
             continue;
         }
         let ignored = |why| format!("the variable {variable} {why} and is ignored");
@@ -157,21 +186,22 @@ fn read_variables(
             }
             key => key?,
         };
-        if name == "url"
-            && let Some((_, file @ Origin::File { .. })) = values.get(&key.path())
-        {
-            warnings.push(format!(
-                "{variable} overrides {section}.url from {file}; a password configured in that file is not used"
-            ));
+        let [url, urls, password] = ["url", "urls", "password_file"].map(|name| format!("{section}.{name}"));
+        if name == "url" && (is_from_file(values, &url) || is_from_file(values, &urls)) {
             // The new URL may name another user, to whom the file's password does not belong.
-            let password = format!("{section}.password_file");
-            if matches!(values.get(&password), Some((_, Origin::File { .. }))) {
-                values.remove(&password);
+            for replaced in [urls, password] {
+                if is_from_file(values, &replaced) {
+                    values.remove(&replaced);
+                }
             }
         }
         insert(key, variables::parse(key, variables::clean(text, Some(key))), origin, values)?;
     }
     Ok(())
+}
+
+fn is_from_file(values: &Values, key: &str) -> bool {
+    matches!(values.get(key), Some((_, Origin::File { .. })))
 }
 
 fn read_set(setting: &str, values: &mut Values) -> Result<(), ConfigError> {
@@ -194,6 +224,7 @@ fn read_set(setting: &str, values: &mut Values) -> Result<(), ConfigError> {
 fn read_file(
     path: &Path,
     values: &mut Values,
+    inboxes: &BTreeMap<&str, &str>,
 ) -> Result<(Vec<route::RouteSection>, Vec<Consumer>), ConfigError> {
     let text = postrider_credentials::read_text(path)
         .map_err(|error| ConfigError(format!("read the configuration file {}: {error}", path.display())))?;
@@ -206,7 +237,7 @@ fn read_file(
         .iter()
         .map(|table| route::read(table.get_ref(), &origin(table.span().start), &origin));
     let folder = path.parent().unwrap_or(Path::new(""));
-    Ok((routes.collect::<Result<_, _>>()?, consumer::read(repeated.consumers, folder, &origin)?))
+    Ok((routes.collect::<Result<_, _>>()?, consumer::read(repeated.consumers, folder, &origin, inboxes)?))
 }
 
 /// Resolves relative `*_file` paths against the directory of the configuration file. This lets systemd pass
@@ -221,11 +252,11 @@ fn resolve_relative_paths(path: &Path, values: &mut Values) {
 }
 
 /// Checks that the password file is readable now. It is read again at each login.
-fn password(file: Option<&Path>, section: &str) -> Result<Option<Password>, ConfigError> {
+fn password(file: Option<&Path>, section: &str, has_secrets: bool) -> Result<Option<Password>, ConfigError> {
     let Some(file) = file else { return Ok(None) };
     let password = Password::File(file.to_owned());
-    match password.read() {
-        Ok(_) => Ok(Some(password)),
-        Err(error) => Err(ConfigError(format!("read {section}.password_file {error}"))),
+    if has_secrets {
+        password.read().map_err(|error| ConfigError(format!("read {section}.password_file {error}")))?;
     }
+    Ok(Some(password))
 }

@@ -21,7 +21,7 @@ pub struct ManagementUrl {
 }
 
 impl ManagementUrl {
-    /// Parses `http[s]://user:password@host:port/prefix`.
+    /// Parses `http[s]://user:password@host:port/prefix`, which may end in `/api`.
     pub fn parse(text: &str) -> Result<Self, String> {
         let url = Url::parse(text).map_err(|error| error.to_string())?;
         let tls = match url.scheme() {
@@ -42,7 +42,8 @@ impl ManagementUrl {
         let decoded = |text: &str| percent_decode_str(text).decode_utf8_lossy().into_owned();
         let login = url.password().map(|password| (decoded(url.username()), decoded(password)));
         let port = url.port_or_known_default().ok_or("it has no port")?;
-        Ok(Self { host, port, prefix: url.path().trim_end_matches('/').to_owned(), login, tls })
+        let path = url.path().trim_end_matches('/');
+        Ok(Self { host, port, prefix: path.strip_suffix("/api").unwrap_or(path).to_owned(), login, tls })
     }
 }
 

@@ -29,6 +29,9 @@ pub struct Outbox {
     /// The setting that selects a framework's table layout, such as `outbox.preset = cap`.
     #[serde(skip)]
     pub layout: Option<String>,
+    /// The column and the text of that preset's own `outbox.only`.
+    #[serde(skip)]
+    pub(crate) framework_filter: Option<(String, String)>,
 }
 
 impl Outbox {
@@ -155,7 +158,7 @@ pub(crate) fn further_mark(text: &str) -> Result<FurtherMark, String> {
 }
 
 /// Turns a setting such as `"Content"->>'id'` into `Content->>id`. Case is significant with or without quotes.
-fn unquote(setting: &str) -> String {
+pub(crate) fn unquote(setting: &str) -> String {
     let step = |step: &str| {
         let (arrow, name) = step.split_at(usize::from(step.starts_with('>')));
         let inner = |quote: &str| {

@@ -43,6 +43,15 @@ pub(crate) fn unsupported_hint(name: &str) -> &'static str {
     }
 }
 
+/// The column and the text of the `outbox.only` that an outbox preset sets. It selects the rows that the framework has not
+/// finished, so pruning takes any other value of that column for a mark.
+pub(crate) fn outbox_filter(name: &str) -> Option<(String, String)> {
+    let (_, text) = OUTBOX_PRESETS.1.iter().find(|(preset, _)| *preset == name)?;
+    let document: toml::Table = text.parse().ok()?;
+    let (column, text) = document.get("outbox")?.get("only")?.as_str()?.split_once('=')?;
+    Some((column.to_owned(), text.to_owned()))
+}
+
 /// The keys that select a preset. If both presets set a key, the later one wins.
 pub(crate) const KEYS: [(&str, Presets); 2] =
     [("outbox.preset", OUTBOX_PRESETS.1), ("message.preset", MESSAGE_PRESETS.1)];

@@ -10,7 +10,7 @@ use toml::Value;
 use toml::de::DeValue;
 
 use crate::origin::{Origin, Values};
-use crate::{ConfigError, ExtraRoute, check, document};
+use crate::{Config, ConfigError, ExtraRoute, check, document, recorded};
 
 /// The keys that a route can set in addition to those of `[message]`.
 const RABBITMQ_KEYS: [&str; 2] = [EXCHANGE, "rabbitmq.routing_key"];
@@ -72,7 +72,7 @@ pub(crate) fn read(
     Ok(parsed)
 }
 
-fn is_route_key(path: &str) -> bool {
+pub(crate) fn is_route_key(path: &str) -> bool {
     path.starts_with("message.") || RABBITMQ_KEYS.contains(&path)
 }
 
@@ -105,5 +105,16 @@ impl RouteSection {
         for (path, (value, origin)) in &self.values {
             writeln!(text, "{path} = {value}  # {origin}").expect("writing to a String cannot fail");
         }
+    }
+}
+
+/// Adds the `[[route]]` sections to the recorded settings, under keys such as `route.1.message.format`.
+pub(crate) fn record(config: &mut Config) {
+    for (number, section) in (1..).zip(&config.routes) {
+        let own = section.config.recorded.clone().into_iter().filter(|(key, _)| is_route_key(key));
+        let events = ("events".to_owned(), recorded::text("events", &section.events.clone().into()));
+        let instead = section.instead.then(|| ("instead".to_owned(), "true".to_owned()));
+        let all = own.chain([events]).chain(instead);
+        config.recorded.extend(all.map(|(key, value)| (format!("route.{number}.{key}"), value)));
     }
 }

@@ -83,7 +83,7 @@ pub(crate) fn management_url(text: &str) -> Result<(), String> {
 }
 
 /// Strips the "read the …:" prefix from an error, because the caller names the key instead.
-fn without_context(error: impl std::fmt::Display) -> String {
+pub(crate) fn without_context(error: impl std::fmt::Display) -> String {
     let text = error.to_string();
     match text.split_once(": ") {
         Some((context, cause)) if context.starts_with("read the ") => cause.to_owned(),

@@ -35,6 +35,9 @@ fn the_two_urls_alone_are_enough() {
     .expect("load");
     let Config {
         consumers: _,
+        recorded: _,
+        runs_relay: _,
+        accepted_differences: _,
         postgres,
         outbox,
         message,
@@ -204,9 +207,14 @@ fn url_from_the_environment_does_not_use_the_files_password() {
     let loaded = load(Some(&file), &[], &[]).expect("load");
     assert!(loaded.config.postgres.password.is_some() && loaded.warnings.is_empty());
     let loaded = load(Some(&file), &[("POSTRIDER_POSTGRES_URL", "postgres://d:e@f/c")], &[]).expect("load");
-    assert!(loaded.config.postgres.password.is_none());
-    let [warning] = &loaded.warnings[..] else { panic!("{:?}", loaded.warnings) };
-    assert!(warning.starts_with("POSTRIDER_POSTGRES_URL overrides postgres.url from "), "{warning}");
+    assert!(loaded.config.postgres.password.is_none() && loaded.warnings.is_empty());
+
+    let file = file_with(&format!("[rabbitmq]\nurls = ['amqp://a', 'amqp://b']\npassword_file = '{path}'"));
+    let rabbitmq = load(Some(&file), &[("POSTRIDER_RABBITMQ_URL", "amqp://ops:x@a")], &[])
+        .expect("load")
+        .config
+        .rabbitmq;
+    assert!(rabbitmq.brokers().len() == 1 && rabbitmq.password.is_none());
 }
 
 #[test]
@@ -355,6 +363,113 @@ fn a_consumer_is_described_with_defaults_and_printed_without_its_password() {
         printed.contains("inbox = \"postgres://ops:***@db/billing\"") && !printed.contains("hunter2"),
         "{printed}"
     );
+}
+
+#[test]
+fn an_inbox_gets_only_the_password_that_is_meant_for_its_server() {
+    let secret = file_with("secret");
+    let own_file = format!("inbox_password_file = '{}'", secret.display());
+    let operator = ("POSTRIDER_POSTGRES_URL", "postgres://ops:x@staging:1/orders");
+    let other = |inbox| ("POSTRIDER_CONSUMER_MY_BILLING_INBOX", inbox);
+    for (inbox, more, variable, expected, has_password) in [
+        ("billing", "", None, "relay@db:5432/billing", true),
+        ("billing", "", Some(operator), "ops@staging:1/billing", true),
+        ("postgres://far/billing", "", None, "relay@far:5432/billing", false),
+        ("postgres://far/billing", &*own_file, None, "relay@far:5432/billing", true),
+        ("postgres://far/billing", &*own_file, Some(operator), "ops@far:5432/billing", false),
+        ("postgres://own@far/billing", &*own_file, Some(operator), "own@far:5432/billing", true),
+        (
+            "postgres://own@far/billing",
+            &*own_file,
+            Some(other("postgres://a@near/b")),
+            "a@near:5432/b",
+            false,
+        ),
+        ("postgres://own@far/billing", &*own_file, Some(other("copy")), "relay@db:5432/copy", true),
+    ] {
+        let file = file_with(&format!(
+            "[postgres]\nurl = 'postgres://relay@db/orders'\npassword_file = '{}'\n\
+             [[consumer]]\nname = 'my-billing'\nbind = '#'\ninbox = '{inbox}'\n{more}",
+            secret.display()
+        ));
+        let loaded = load(Some(&file), variable.as_slice(), &[]).expect("load");
+        let server = loaded.config.consumers[0].inbox_server().expect("a server").expect("another database");
+        assert_eq!(server.redacted(), format!("postgres://{expected}"));
+        assert_eq!(server.password_verifier().expect("read").is_some(), has_password, "{inbox} {variable:?}");
+        assert_eq!(loaded.warnings, [""; 0]);
+    }
+}
+
+#[test]
+fn a_variable_for_an_inbox_must_name_one_consumer() {
+    let file = file_with(
+        &["a", "b-c", "b_c"].map(|name| format!("[[consumer]]\nname = '{name}'\nbind = '#'\n")).concat(),
+    );
+    let with = |variable| load(Some(&file), &[(variable, "false")], &[]);
+    assert!(!with("POSTRIDER_CONSUMER_A_INBOX").expect("load").config.consumers[0].has_inbox());
+    assert!(
+        with("POSTRIDER_CONSUMER_AA_INBOX")
+            .expect_err("misspelt")
+            .contains("one of POSTRIDER_CONSUMER_A_INBOX")
+    );
+    assert!(with("POSTRIDER_CONSUMER_B_C_INBOX").expect_err("ambiguous").contains("several consumers"));
+}
+
+#[test]
+fn no_form_of_an_inbox_prints_its_password() {
+    for (inbox, is_valid) in [
+        ("host=h password=hunter2", true),
+        ("jdbc:postgresql://h/d?user=o&password=hunter2", true),
+        ("postgres://:hunter2@h/d", true),
+        ("Host=h;Password=hunter2", false),
+        ("Server=h; User Id=o; Pwd=hunter2", false),
+        ("host=h;password=hunter2", false),
+        ("postgres://o:hunter2/x@h/d", false),
+        ("postgres://o:hunter2", false),
+        ("o:hunter2@h/d", false),
+    ] {
+        let loaded = load_file(&format!("[[consumer]]\nname = 'a'\nbind = '#'\ninbox = '{inbox}'"));
+        assert_eq!(loaded.is_ok(), is_valid, "{inbox}");
+        let printed = loaded.map_or_else(|error| error, |it| format!("{} {:?}", effective(&it), it.config));
+        assert!(!printed.contains("hunter2"), "{printed}");
+    }
+}
+
+#[test]
+fn a_configuration_can_be_checked_without_its_secrets() {
+    let sources = |file: &TempPath| Sources { file: Some(file.to_path_buf()), ..Sources::default() };
+    let text = "[postgres]\nurl = 'postgres://a@b/c?sslrootcert=/absent'\npassword_file = 'absent'\n\
+        [rabbitmq]\nurl = 'amqps://a@b?cacertfile=/absent'\npassword_file = 'absent'";
+    let (valid, misspelt) = (file_with(text), file_with(&text.replace("sslrootcert", "sslrotcert")));
+    assert!(sources(&valid).load().is_err());
+    sources(&valid).load_without_secrets().expect("load");
+    assert!(sources(&misspelt).load_without_secrets().is_err());
+}
+
+#[test]
+fn a_slip_in_a_pattern_is_refused() {
+    let load = |pattern: &str| load_file(&format!("[[consumer]]\nname = 'a'\nbind = ['a.b', \"{pattern}\"]"));
+    for (pattern, cause) in [
+        ("order.placed,order.paid", "as a list"),
+        ("order.placed; order.paid", "as a list"),
+        ("order.paid ", "a space"),
+        (" order.paid", "a space"),
+        ("order. paid", "a space"),
+        ("order.paid\\u00a0", "a space"),
+        ("order.paid\\n", "a space"),
+        ("order.placed\\norder.paid", "invisible"),
+        ("order.paid\\u200b", "invisible"),
+        ("'order.paid'", "a quote"),
+        ("[order.paid]", "a bracket"),
+        ("order.", "a dot"),
+        ("order..paid", "a dot"),
+    ] {
+        let error = load(pattern).expect_err(pattern);
+        assert!(error.contains(cause), "{pattern}: {error}");
+    }
+    for pattern in ["", "#", "*.paid.#", "Order Placed", "Shop.Events:OrderPaid", "commande.payée"] {
+        load(pattern).expect(pattern);
+    }
 }
 
 #[test]

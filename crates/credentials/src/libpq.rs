@@ -16,6 +16,6 @@ mod tls;
 pub use error::UrlError;
 pub use hosts::Host;
 pub use parameters::parameter_names;
-pub use settings::Settings;
+pub use settings::{Settings, check};
 pub use syntax::query_start;
 pub use tls::{SslMode, TlsSettings, warn_unencrypted};

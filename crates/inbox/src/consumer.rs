@@ -222,6 +222,9 @@ impl<H: HandleSqlx> Consumer<sqlx::PgPool, H> {
     /// The consumer borrows a connection for each attempt, and changes no setting of the pool or of a session. It needs
     /// up to `2 * workers` connections. If a connection goes silent or leads to a standby, the consumer closes it and
     /// the pool's idle ones.
+    ///
+    /// It returns a connection only if that is outside a transaction, and otherwise closes it. It keeps prepared
+    /// statements only on connections where sqlx has already cached one of yours.
     pub fn with_pool(
         settings: Settings,
         inbox: Inbox,
@@ -242,6 +245,9 @@ impl<H: database::driver::sqlx_0_9::HandleSqlx> Consumer<sqlx_0_9::PgPool, H> {
     /// The consumer borrows a connection for each attempt, and changes no setting of the pool or of a session. It needs
     /// up to `2 * workers` connections. If a connection goes silent or leads to a standby, the consumer closes it and
     /// the pool's idle ones.
+    ///
+    /// It returns a connection only if that is outside a transaction, and otherwise closes it. It keeps prepared
+    /// statements only on connections where sqlx has already cached one of yours.
     pub fn with_pool_0_9(
         settings: Settings,
         inbox: Inbox,
@@ -272,10 +278,11 @@ impl<C, H> Consumer<C, H> {
         Self(Box::new(Builder::new(settings, inbox, connect_broker, driver)), PhantomData)
     }
 
-    /// Lets up to `size` messages share a transaction. A message waits at most `wait` for its batch to fill. Raise
+    /// Lets up to `size` messages share a transaction. A message waits at most `wait` for its batch to fill. With
+    /// [`Duration::ZERO`], a batch takes the messages that have already arrived, which is enough during a backlog. Raise
     /// [`Settings::prefetch`] to two batches for each worker, because it also limits a batch.
     ///
-    /// If a batch fails, its messages are handled singly, so the handler can be called again for a message on which
+    /// A failure or a shutdown rolls the whole batch back, so the handler can be called again for a message on which
     /// it succeeded. Redelivered messages are always handled singly.
     #[must_use]
     pub fn batches(mut self, size: usize, wait: Duration) -> Self {

@@ -159,6 +159,8 @@ impl<'a> Comparison<'a> {
                 Some((trace, sha256)) => {
                     let verdict = self.judge(&candidate, present(trace, sha256));
                     self.outcome.count(&candidate, verdict, self.limit);
+                    let found = &mut self.outcome.holding.found;
+                    found.handled_us = found.handled_us.max(trace.completed_us);
                 }
                 None => absent.push(candidate),
             }

@@ -359,10 +359,11 @@ pub async fn read_time_us(admin: &Admin, time: Option<&str>) -> Result<Option<i6
         .get(0))
 }
 
-/// An SQL expression for a time in microseconds since the Unix epoch, or NULL if it is infinite or remote.
+/// An SQL expression for a time in microseconds since the Unix epoch, or NULL if it is infinite or remote. `offset 0` keeps the
+/// planner from evaluating `time` three times.
 pub fn unix_us(time: &str) -> String {
     format!(
-        "(select (extract(epoch from t) * 1000000)::bigint from (select ({time})::timestamptz) given (t)
+        "(select (extract(epoch from t) * 1000000)::bigint from (select ({time})::timestamptz offset 0) given (t)
           where t between '0001-01-01' and '9999-12-31')"
     )
 }

@@ -11,7 +11,7 @@ use postrider_postgres::{Admin, Error};
 use postrider_terminal::table::quoted_list;
 use tokio_postgres::types::Type;
 
-use self::access::{may_exist, with_select_grant};
+use self::access::{may_exist, with_discard_kind, with_select_grant};
 use crate::events::unix_us;
 
 const WHAT: &str = "read the inbox";
@@ -91,8 +91,8 @@ pub(crate) async fn inbox_consumers(admin: &Admin) -> Result<Vec<String>, Error>
 pub async fn inbox_sources(admin: &Admin, consumer: &str) -> Result<InboxSources, Error> {
     let (operation, consumer) = (Operation::ReadInbox, [consumer]);
     let mut sources = InboxSources::default();
-    let statement = include_str!("inbox/sources.sql");
-    for row in query_by_index(admin, WHAT, operation, statement, &text_parameters(&consumer)).await? {
+    let statement = with_discard_kind(admin, include_str!("inbox/sources.sql")).await?;
+    for row in query_by_index(admin, WHAT, operation, &statement, &text_parameters(&consumer)).await? {
         match row.get::<_, Option<String>>("lowest_id") {
             Some(lowest) => {
                 drop(sources.received.insert(row.get("name"), vec![lowest, row.get("highest_id")]));
@@ -119,6 +119,8 @@ pub struct InboxLookup<'a> {
     sources: Vec<String>,
     /// Pruning keeps at least this period before the latest completion. `None` if the role may not read it.
     window_us: Option<i64>,
+    /// The statement that reads the rows of some message ids.
+    by_ids: String,
 }
 
 impl<'a> InboxLookup<'a> {
@@ -133,7 +135,8 @@ impl<'a> InboxLookup<'a> {
             Some(access) if access.get("is_empty") => access.get("window_us"),
             _ => None,
         };
-        Ok(Self { admin, consumer, sources, window_us })
+        let by_ids = with_discard_kind(admin, include_str!("inbox/by_ids.sql")).await?;
+        Ok(Self { admin, consumer, sources, window_us, by_ids })
     }
 
     /// The sources under which an id is looked up.
@@ -161,18 +164,13 @@ impl<'a> InboxLookup<'a> {
             let known = traces.entry(id).or_insert(trace);
             *known = trace.max(*known);
         };
-        let parameters: [Parameter<'_>; 4] = [
-            (&self.consumer, Type::TEXT),
-            (&ids, Type::TEXT_ARRAY),
-            (&self.sources, Type::TEXT_ARRAY),
-            (&OTHERS_DISCARDED, Type::TEXT),
-        ];
-        let query = |statement, parameters| {
-            query_by_index(self.admin, WHAT, Operation::ReadInbox, statement, parameters)
-        };
+        let parameters: [Parameter<'_>; 3] =
+            [(&self.consumer, Type::TEXT), (&ids, Type::TEXT_ARRAY), (&self.sources, Type::TEXT_ARRAY)];
+        let query =
+            |statement| query_by_index(self.admin, WHAT, Operation::ReadInbox, statement, &parameters);
         // A deferred message is deleted only after its row is completed, so in this order one of the two is found.
         if may_exist(self.admin).await? {
-            let rows = query(include_str!("inbox/deferred.sql"), &parameters[..3]).await;
+            let rows = query(include_str!("inbox/deferred.sql")).await;
             for row in rows.map_err(|error| with_select_grant(error, self.admin))? {
                 let state = if row.get("is_mismatch") { InboxState::Mismatch } else { InboxState::Deferred };
                 add(
@@ -181,7 +179,7 @@ impl<'a> InboxLookup<'a> {
                 );
             }
         }
-        for row in query(include_str!("inbox/by_ids.sql"), &parameters).await? {
+        for row in query(&self.by_ids).await? {
             let state = match row.get("status") {
                 "completed" => InboxState::Completed,
                 "failed" => InboxState::Failed,
@@ -213,6 +211,21 @@ impl<'a> InboxLookup<'a> {
     }
 }
 
+/// Returns the time of the consumer's latest completion up to `until_us`. Both are in microseconds since the Unix epoch.
+pub async fn last_completion(
+    admin: &Admin,
+    consumer: &str,
+    until_us: Option<i64>,
+) -> Result<Option<i64>, Error> {
+    let statement = "select (extract(epoch from completed_at) * 1000000)::bigint from postrider.inbox
+        where consumer = $1 and status = 'completed'
+          and completed_at <= coalesce(timestamptz 'epoch' + $2 * interval '1 microsecond', 'infinity')
+        order by completed_at desc limit 1";
+    let parameters: [Parameter<'_>; 2] = [(&consumer, Type::TEXT), (&until_us, Type::INT8)];
+    let rows = query_by_index(admin, WHAT, Operation::ReadInbox, statement, &parameters).await?;
+    Ok(rows.first().map(|row| row.get(0)))
+}
+
 /// Says that the inbox does not know this consumer, and which ones it knows.
 pub async fn unknown_consumer(admin: &Admin, consumer: &str) -> Result<String, Error> {
     let known = inbox_consumers(admin).await?;
@@ -222,4 +235,5 @@ pub async fn unknown_consumer(admin: &Admin, consumer: &str) -> Result<String, E
 }
 
 /// The `last_error` of a completed row after `inbox discard --remember`, by which `verify` knows of the operator's decision.
+/// `postrider.inbox_discard_kind` has the same text.
 pub const OTHERS_DISCARDED: &str = "an operator has discarded any other message with this id";

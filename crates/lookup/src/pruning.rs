@@ -23,6 +23,7 @@ use postrider_terminal::table::count;
 use crate::comparison::holding::Lacking;
 use crate::consumers::{Described, connect_inbox, described, description};
 use crate::evidence::scan::PAGE_ROWS;
+use crate::served;
 
 /// An inbox is kept this much longer than the oldest outbox row. That covers a local event time and a wrong clock.
 const INBOX_MARGIN: Duration = Duration::from_hours(48);
@@ -86,7 +87,7 @@ pub async fn clear(
             "more than {QUARANTINED_MAX} old events are in quarantine: run postrider quarantine list"
         ));
     }
-    let holds = Box::pin(find_holds(admin, config, &sections, &survey)).await;
+    let (holds, handled_us) = Box::pin(find_holds(admin, config, &sections, &survey)).await;
     for (section, hold) in sections.iter().zip(&holds) {
         if let Some(Hold { from_us, what, detail }) = hold {
             unchecked.keep_from(*from_us);
@@ -105,6 +106,14 @@ pub async fn clear(
             consumers::record_hold(admin, slot, &description(consumer), what).await?;
             if is_news {
                 consumers::record_complete(admin, slot, &consumer.name, complete_us).await?;
+            }
+        }
+        // Otherwise some of the compared rows stay.
+        if clearance.held_by.is_empty() {
+            for (Described { consumer, .. }, until_us) in sections.iter().zip(handled_us) {
+                if let Some(until_us) = until_us {
+                    consumers::record_handled(admin, slot, &consumer.name, until_us).await?;
+                }
             }
         }
     }
@@ -142,13 +151,13 @@ impl Hold {
     }
 }
 
-/// Returns one element for each section. Of more than a page of rows, none is compared that is already known to stay.
+/// Returns the hold and the [`Lacking::handled_us`] of each section. Of more than a page of rows, none is compared that is already known to stay.
 async fn find_holds(
     admin: &Admin,
     config: &Config,
     sections: &[Described<'_>],
     survey: &Survey,
-) -> Vec<Option<Hold>> {
+) -> (Vec<Option<Hold>>, Vec<Option<i64>>) {
     let (is_large, mut holds) = (survey.rows > PAGE_ROWS, Vec::new());
     if let Some(earliest_us) = survey.earliest_us.filter(|_| is_large) {
         // Nothing can be deleted if any consumer lacks the earliest row.
@@ -159,16 +168,19 @@ async fn find_holds(
             ));
         }
         if holds.iter().any(Option::is_some) {
-            return holds;
+            return (holds, vec![None; sections.len()]);
         }
         holds.clear();
     }
+    let mut handled_us = Vec::new();
     for section in sections {
         let kept_us = holds.iter().flatten().map(|hold| hold.from_us).min();
         let before_us = kept_us.filter(|_| is_large).unwrap_or(i64::MAX);
-        holds.push(Hold::of(section, lacking::earliest(admin, config, section, survey, before_us).await));
+        let found = lacking::earliest(admin, config, section, survey, before_us).await;
+        handled_us.push(found.as_ref().ok().and_then(|found| found.handled_us));
+        holds.push(Hold::of(section, found));
     }
-    holds
+    (holds, handled_us)
 }
 
 impl Clearance {
@@ -226,13 +238,17 @@ impl Clearance {
 /// Deletes the completed rows that are older than both the consumer's duplicate window and `age`, or only counts them if
 /// `dry_run` is set. `age` is the result of [`Clearance::inbox_age`].
 pub async fn prune_inbox(
+    config: &Config,
     outbox: &Admin,
     consumer: &Consumer,
     age: Duration,
     dry_run: bool,
 ) -> anyhow::Result<u64> {
     let prune = async {
-        let Some(inbox) = connect_inbox(consumer, outbox).await? else { return Ok(0) };
+        let Some(inbox) = connect_inbox(config, consumer, outbox).await? else { return Ok(0) };
+        if !dry_run {
+            Box::pin(served::check_original(config, consumer, outbox)).await?;
+        }
         let rows =
             inbox.query("read the duplicate window", Operation::CallInbox, WINDOW, &[&consumer.name]).await?;
         let window = Duration::from_secs(rows[0].get::<_, i64>("seconds").unsigned_abs());

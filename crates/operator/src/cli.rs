@@ -1,8 +1,9 @@
 //! The list of commands. Its doc comments, and those in each command's `arguments.rs`, are the `--help` text and the source of `docs/cli.md`.
 
+mod comparison;
 pub(crate) mod dispatch;
 mod examples;
-mod only_relay;
+mod relay_choice;
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -16,6 +17,7 @@ use crate::commands::consumers::arguments::Consumers;
 use crate::commands::doctor::arguments::Doctor;
 use crate::commands::erase::arguments::Erase;
 use crate::commands::find::arguments::Find;
+use crate::commands::identity::arguments::IdentityCommand;
 use crate::commands::inbox::arguments::Inbox;
 use crate::commands::init::arguments::Init;
 use crate::commands::parked::arguments::Parked;
@@ -43,6 +45,9 @@ pub struct Cli {
     /// Set a configuration key, overriding the file and the environment (repeatable)
     #[arg(long, global = true, value_name = "SECTION.KEY=VALUE")]
     pub(crate) set: Vec<String>,
+    /// Act although this setting differs from the one that the database records (repeatable)
+    #[arg(long, global = true, value_name = "SECTION.KEY", value_delimiter = ',')]
+    pub(crate) accept_difference: Vec<String>,
     /// When to use colour in logs and tables: auto, always or never
     #[arg(long, global = true, value_name = "WHEN", default_value = "auto", hide_possible_values = true)]
     pub(crate) color: Color,
@@ -81,6 +86,9 @@ pub(crate) enum Command {
     Replay(Replay),
     /// Replace a lost replication slot or polling trigger, and publish the events that were missed
     Recover(Recover),
+    /// Show or change what the database belongs to, after a copy, a restore or a move
+    #[command(subcommand)]
+    Identity(IdentityCommand),
     /// Inspect and maintain the inbox and the deferred messages in a consumer's database
     #[command(subcommand)]
     Inbox(Inbox),

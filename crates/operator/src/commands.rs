@@ -6,6 +6,7 @@ pub(crate) mod consumers;
 pub(crate) mod doctor;
 pub(crate) mod erase;
 pub(crate) mod find;
+pub(crate) mod identity;
 pub(crate) mod inbox;
 pub(crate) mod init;
 pub(crate) mod man;

@@ -22,12 +22,17 @@ pub(crate) fn bound_to(mut settings: Settings, exchange: Option<&str>) -> Result
     Ok(settings)
 }
 
-/// Checks the patterns, creates what is missing, and prints what the user has to know about the result.
-pub(crate) async fn declare(
+/// Fails if [`declare`] would refuse the patterns or what exists. It changes and prints nothing.
+pub(crate) async fn check(settings: &Settings, topology: &Topology) -> anyhow::Result<Vec<Declaration>> {
+    Ok(declare_quietly(settings, topology, true).await?.0)
+}
+
+/// Also returns the type of the exchange, if the user may check it.
+async fn declare_quietly(
     settings: &Settings,
     topology: &Topology,
     dry_run: bool,
-) -> anyhow::Result<Vec<Declaration>> {
+) -> anyhow::Result<(Vec<Declaration>, Option<String>)> {
     let found = Box::pin(exchange_type(settings)).await;
     let (exchange, actual_type) = (&settings.exchange, found.as_ref().unwrap_or(&settings.exchange_type));
     for pattern in &topology.patterns {
@@ -40,10 +45,20 @@ pub(crate) async fn declare(
             );
         }
     }
-    let mut declarations = match Box::pin(declare_topology(settings, topology, dry_run)).await {
-        Err(TopologyError::Invalid(message)) => return Err(ConfigError(message).into()),
-        result => result?,
-    };
+    match Box::pin(declare_topology(settings, topology, dry_run)).await {
+        Err(TopologyError::Invalid(message)) => Err(ConfigError(message).into()),
+        result => Ok((result?, found)),
+    }
+}
+
+/// Checks the patterns, creates what is missing, and prints what the user has to know about the result.
+pub(crate) async fn declare(
+    settings: &Settings,
+    topology: &Topology,
+    dry_run: bool,
+) -> anyhow::Result<Vec<Declaration>> {
+    let (mut declarations, found) = declare_quietly(settings, topology, dry_run).await?;
+    let (exchange, actual_type) = (&settings.exchange, found.as_ref().unwrap_or(&settings.exchange_type));
     if found.is_none() {
         notice(&format!(
             "the type of the exchange {exchange:?} could not be checked, probably because the user lacks the configure \

@@ -58,24 +58,30 @@ pub(crate) async fn resolve(
     })
 }
 
+/// Evaluates the time of an option, and prints how it was understood.
+pub(crate) async fn resolve_option(
+    admin: &Admin,
+    option: &str,
+    time: Option<&Time>,
+) -> anyhow::Result<Option<String>> {
+    let Some(time) = time else { return Ok(None) };
+    let resolved = resolve_time(admin, &time.text, time.ago_s).await?.map_err(|why| {
+        ConfigError(format!(
+            "read {option} {:?}: {why}; a valid time is '2026-12-03 10:00 +02:00'",
+            time.text
+        ))
+    })?;
+    notice(&format!("{option} is {resolved}"));
+    Ok(Some(resolved))
+}
+
 /// Evaluates `--since` and `--until`, and prints how they were understood.
 pub(crate) async fn resolve_period(
     admin: &Admin,
     args: &Selector,
 ) -> anyhow::Result<(Option<String>, Option<String>)> {
-    let resolve = async |option: &str, time: Option<&Time>| {
-        let Some(time) = time else { return Ok(None) };
-        let resolved = resolve_time(admin, &time.text, time.ago_s).await?.map_err(|why| {
-            ConfigError(format!(
-                "read {option} {:?}: {why}; a valid time is '2026-12-03 10:00 +02:00'",
-                time.text
-            ))
-        })?;
-        notice(&format!("{option} is {resolved}"));
-        anyhow::Ok(Some(resolved))
-    };
-    let since = resolve("--since", args.since.as_ref()).await?;
-    let until = resolve("--until", args.until.as_ref()).await?;
+    let since = resolve_option(admin, "--since", args.since.as_ref()).await?;
+    let until = resolve_option(admin, "--until", args.until.as_ref()).await?;
     // The times are in ISO 8601 and UTC, so their first 19 characters can be compared.
     let seconds = |time: &Option<String>| time.as_deref().and_then(|time| time.get(..19)).map(str::to_owned);
     if seconds(&since).zip(seconds(&until)).is_some_and(|(since, until)| since > until) {

@@ -1,6 +1,9 @@
 //! The table `postrider.consumer`, which records the consumers that a relay's configuration describes.
 //!
-//! The schema of a release before 0.14.0 lacks the table. It then has no records, and writing one fails.
+//! The schema of a release before 0.14.0 lacks the table. It then has no records. That of 0.14.0 lacks the columns `patterns`
+//! and `binding_owner`, so its records can be read but not saved.
+
+mod record;
 
 use std::num::NonZeroU16;
 use std::time::Duration;
@@ -8,103 +11,142 @@ use std::time::Duration;
 use tokio_postgres::Row;
 use tokio_postgres::types::Type;
 
+use self::record::Summary;
+pub use self::record::{Description, Owed, Record, State};
 use crate::connect::admin::{Admin, QUERY_TIMEOUT};
 use crate::connect::client::Parameter;
 use crate::connect::sqlstate::Operation;
 use crate::error::{Error, FatalProblem, Reason};
 use crate::preflight::has_own_table;
 
-const RECORDED: &str = r#"
-select name, queue, exchange, bindings, partitions, has_inbox, started, holds_back,
-  to_char(since at time zone 'UTC', 'YYYY-MM-DD"T"HH24:MI:SS.US"Z"') as since
-from postrider.consumer where slot = $1 order by name"#;
+/// A value for [`Record::owner`] of the relay $1. Databases on different servers often have the same name.
+const NEW_OWNER: &str = "concat_ws('/', current_database(), $1::text, left(gen_random_uuid()::text, 8))";
 
-const RECORD: &str = "
-insert into postrider.consumer as c (slot, name, queue, exchange, bindings, partitions, has_inbox) values ($1, $2, $3, $4, $5, $6, $7)
+const INSERT: &str = "
+insert into postrider.consumer (slot, name, queue, exchange, bindings, partitions, has_inbox) values ($1, $2, $3, $4, $5, $6, $7)
+on conflict do nothing";
+
+const SAVE: &str = "
+insert into postrider.consumer as c (slot, name, queue, exchange, bindings, partitions, has_inbox, started, since, patterns, binding_owner)
+values ($1, $2, $3, $4, $5, $6, $7, $8, timestamptz 'epoch' + $9 * interval '1 microsecond', $10::jsonb, $11)
 on conflict (slot, name) do update
-set (queue, exchange, bindings, partitions, has_inbox) = ($3, $4, $5, $6, $7), holds_back = case when $7 then c.holds_back end";
+set (queue, exchange, bindings, partitions, has_inbox, started, since, patterns, binding_owner)
+  = ($3, $4, $5, $6, $7, $8, excluded.since, excluded.patterns, $11), holds_back = case when $7 then c.holds_back end";
 
 const FOREIGN: &str = "
 select slot, name, holds_back, (extract(epoch from complete_until) * 1000000)::bigint as until_us,
   greatest(ceil(extract(epoch from now() - complete_until)), 0)::bigint as age_s
 from postrider.consumer where slot = any ($1) and has_inbox order by slot, name";
 
-/// What the database records of a `[[consumer]]` section.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Description {
-    /// The consumer's name in its inbox.
-    pub name: String,
-    /// Its queue, or the common part of its partitions' names.
-    pub queue: String,
-    /// The exchange to which the queue is bound, unless that is the relay's.
-    pub exchange: Option<String>,
-    /// The patterns with which it is bound.
-    pub bindings: Vec<String>,
-    /// The number of its partitions.
-    pub partitions: Option<NonZeroU16>,
-    /// Whether commands can read its inbox.
-    pub has_inbox: bool,
-}
-
-/// A row of the table.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Record {
-    /// The section when it was last applied.
-    pub description: Description,
-    /// Its queue has been bound.
-    pub is_started: bool,
-    /// The time from which it must have every event, or `None` for all retained events.
-    pub since: Option<String>,
-    /// Why it held back the last attempt to prune, such as "lacks 3 old events".
-    pub holds_back: Option<String>,
-}
-
 /// Returns the consumers of a relay in the order of their names.
 pub async fn recorded(admin: &Admin, slot: &str) -> Result<Vec<Record>, Error> {
     if !has_own_table(admin, "consumer").await? {
         return Ok(Vec::new());
     }
-    let record = |row: &Row| Record {
-        description: Description {
-            name: row.get("name"),
-            queue: row.get("queue"),
-            exchange: row.get("exchange"),
-            bindings: row.get("bindings"),
-            partitions: row
-                .get::<_, Option<i32>>("partitions")
-                .and_then(|count| NonZeroU16::new(count.try_into().ok()?)),
-            has_inbox: row.get("has_inbox"),
-        },
-        is_started: row.get("started"),
-        since: row.get("since"),
-        holds_back: row.get("holds_back"),
-    };
-    Ok(admin
-        .query("read the consumers", Operation::Relay, RECORDED, &[slot])
+    let statement = format!(
+        "select name, queue, exchange, bindings, partitions, has_inbox, started, holds_back,
+           case when isfinite(since) then (extract(epoch from since) * 1000000)::bigint end as since_us,
+           coalesce(to_jsonb(c) ->> 'patterns', '[]') as patterns, coalesce(to_jsonb(c) ->> 'binding_owner', {NEW_OWNER}) as owner
+         from postrider.consumer c where slot = $1 order by name"
+    );
+    admin
+        .query("read the consumers", Operation::Relay, &statement, &[slot])
         .await?
         .iter()
-        .map(record)
-        .collect())
+        .map(parse)
+        .collect()
 }
 
-/// Fails if the schema is too old to record consumers.
+fn parse(row: &Row) -> Result<Record, Error> {
+    let name: String = row.get("name");
+    let patterns = serde_json::from_str(row.get("patterns")).map_err(|error| {
+        let what = format!("the record of the consumer {name:?} cannot be read: {error}");
+        FatalProblem::new(Reason::Consumers, what, "a later release may have written it; use that release")
+    })?;
+    let description = Description {
+        name,
+        queue: row.get("queue"),
+        exchange: row.get("exchange"),
+        bindings: row.get("bindings"),
+        partitions: row
+            .get::<_, Option<i32>>("partitions")
+            .and_then(|count| NonZeroU16::new(count.try_into().ok()?)),
+        has_inbox: row.get("has_inbox"),
+    };
+    let mut record =
+        Record { description, patterns, owner: row.get("owner"), holds_back: row.get("holds_back") };
+    record.merge(Summary { is_started: row.get("started"), since_us: row.get("since_us") });
+    Ok(record)
+}
+
+/// Returns the record of the section's consumer, or a new one without patterns that has not been saved.
+pub async fn load(admin: &Admin, slot: &str, section: &Description) -> Result<Record, Error> {
+    let records = recorded(admin, slot).await?;
+    if let Some(record) = records.into_iter().find(|record| record.description.name == section.name) {
+        return Ok(record);
+    }
+    let rows =
+        admin.query("read the consumers", Operation::Relay, &format!("select {NEW_OWNER}"), &[slot]).await?;
+    Ok(Record { description: section.clone(), patterns: Vec::new(), owner: rows[0].get(0), holds_back: None })
+}
+
+async fn has_column(admin: &Admin, name: &str) -> Result<bool, Error> {
+    let statement = "select from pg_attribute join pg_class c on c.oid = attrelid
+        where c.relnamespace = to_regnamespace('postrider') and c.relname = 'consumer' and attname = $1::text";
+    admin.exists("read the consumers", Operation::Relay, statement, &[name]).await
+}
+
+/// Fails if the schema is too old to save a record.
 pub async fn require_table(admin: &Admin) -> Result<(), Error> {
-    if has_own_table(admin, "consumer").await? {
+    if has_column(admin, "patterns").await? {
         return Ok(());
     }
-    let problem = FatalProblem::new(
-        Reason::Consumers,
-        "the table postrider.consumer does not exist",
-        "it records the consumers",
-    );
-    Err(problem.fix("postrider init").into())
+    let what = "the table postrider.consumer is missing or outdated";
+    Err(FatalProblem::new(Reason::Consumers, what, "it records the consumers").fix("postrider init").into())
 }
 
-/// Records a consumer, or its changed description.
-pub async fn record(admin: &Admin, slot: &str, consumer: &Description) -> Result<(), Error> {
-    require_table(admin).await?;
+/// Keeps other commands from changing the consumers of these queues, until the returned connection is dropped. Returns `None`
+/// if one is doing so.
+pub async fn lock(admin: &Admin, queues: &[&str]) -> Result<Option<Admin>, Error> {
+    let (what, holder) = ("lock the consumers", admin.second_connection().await?);
+    // A pooler keeps the session for this client only while a transaction is open.
+    holder.begin(what).await?;
+    let statement =
+        "select where pg_try_advisory_xact_lock(hashtextextended('postrider consumers start ' || $1, 0))";
+    for queue in queues {
+        if !holder.exists(what, Operation::Operate, statement, &[queue]).await? {
+            return Ok(None);
+        }
+    }
+    // An open portal would keep its snapshot, and so hold back vacuum.
+    holder.batch(what, Operation::Operate, "select").await?;
+    holder.start_heartbeat();
+    Ok(Some(holder))
+}
+
+/// Writes a record in one statement. The caller holds the [`lock`].
+pub async fn save(admin: &Admin, slot: &str, record: &Record) -> Result<(), Error> {
+    let (Summary { is_started, since_us }, patterns) =
+        (record.summary(), serde_json::json!(record.patterns).to_string());
+    let more: [Parameter<'_>; 4] = [
+        (&is_started, Type::BOOL),
+        (&since_us, Type::INT8),
+        (&patterns, Type::TEXT),
+        (&record.owner, Type::TEXT),
+    ];
+    write(admin, SAVE, slot, &record.description, &more).await
+}
+
+/// The statement gets the slot and the description as $1 to $7, followed by `more`.
+async fn write(
+    admin: &Admin,
+    statement: &str,
+    slot: &str,
+    consumer: &Description,
+    more: &[Parameter<'_>],
+) -> Result<(), Error> {
     let partitions = consumer.partitions.map(|count| i32::from(count.get()));
-    let parameters: [Parameter<'_>; 7] = [
+    let mut parameters: Vec<Parameter<'_>> = vec![
         (&slot, Type::TEXT),
         (&consumer.name, Type::TEXT),
         (&consumer.queue, Type::TEXT),
@@ -113,26 +155,11 @@ pub async fn record(admin: &Admin, slot: &str, consumer: &Description) -> Result
         (&partitions, Type::INT4),
         (&consumer.has_inbox, Type::BOOL),
     ];
+    parameters.extend_from_slice(more);
     admin
-        .query_within("record the consumer", Operation::Operate, QUERY_TIMEOUT, RECORD, &parameters)
+        .query_within("record the consumer", Operation::Operate, QUERY_TIMEOUT, statement, &parameters)
         .await
         .map(drop)
-}
-
-/// Records that the queue of a [recorded](record) consumer is bound, and must have received every event after `since`.
-pub async fn record_start(admin: &Admin, slot: &str, name: &str, since: Option<&str>) -> Result<(), Error> {
-    let statement =
-        "update postrider.consumer set started = true, since = $3::timestamptz where slot = $1 and name = $2";
-    let parameters = [Some(slot), Some(name), since];
-    admin
-        .query_nullable("record the consumer's start", Operation::Operate, statement, &parameters)
-        .await
-        .map(drop)
-}
-
-/// Records that a [recorded](record) consumer has started with all retained events.
-pub async fn record_history(admin: &Admin, slot: &str, name: &str) -> Result<(), Error> {
-    record_start(admin, slot, name, None).await
 }
 
 /// Records why a consumer holds pruning back, or that it does not. A consumer that was never set up is recorded too.
@@ -149,7 +176,7 @@ pub async fn record_hold(
     match records.iter().find(|record| record.description.name == consumer.name) {
         Some(record) if record.holds_back.as_deref() == reason => return Ok(()),
         Some(_) => {}
-        None => record(admin, slot, consumer).await?,
+        None => write(admin, INSERT, slot, consumer, &[]).await?,
     }
     let statement = "update postrider.consumer set holds_back = $3 where slot = $1 and name = $2";
     let parameters = [Some(slot), Some(&*consumer.name), reason];
@@ -208,9 +235,43 @@ pub async fn record_complete(admin: &Admin, slot: &str, name: &str, until_us: i6
         .map(drop)
 }
 
-/// Deletes the record of a consumer, and returns whether there was one.
-pub async fn forget(admin: &Admin, slot: &str, name: &str) -> Result<bool, Error> {
-    require_table(admin).await?;
-    let statement = "delete from postrider.consumer where slot = $1 and name = $2 returning name";
-    admin.exists("forget the consumer", Operation::Operate, statement, &[slot, name]).await
+/// Records when a consumer handled the last of the events that are about to be pruned, in microseconds since the Unix epoch. A
+/// backup of its database from before that time lacks an event that cannot be sent again.
+pub async fn record_handled(admin: &Admin, slot: &str, name: &str, until_us: i64) -> Result<(), Error> {
+    if !has_column(admin, "handled_until").await? {
+        return Ok(());
+    }
+    let statement = "update postrider.consumer
+        set handled_until = greatest(handled_until, timestamptz 'epoch' + $3::bigint * interval '1 microsecond')
+        where slot = $1 and name = $2";
+    let parameters = [slot, name, &until_us.to_string()];
+    admin.query("record the consumer's check", Operation::Operate, statement, &parameters).await.map(drop)
+}
+
+/// Replaces the time that [`record_handled`] has stored by an earlier one, because the inbox no longer has that completion.
+pub async fn rewind_handled(admin: &Admin, slot: &str, name: &str, until_us: i64) -> Result<(), Error> {
+    let statement = "update postrider.consumer set handled_until = timestamptz 'epoch' + $3::bigint * interval '1 microsecond'
+        where slot = $1 and name = $2";
+    let parameters = [slot, name, &until_us.to_string()];
+    admin.query("record the consumer's check", Operation::Operate, statement, &parameters).await.map(drop)
+}
+
+/// Returns the time that [`record_handled`] has stored.
+pub async fn handled_until(admin: &Admin, slot: &str, name: &str) -> Result<Option<i64>, Error> {
+    let statement = "select (extract(epoch from handled_until) * 1000000)::bigint from postrider.consumer
+        where slot = $1 and name = $2";
+    let rows = admin.query("read the consumers", Operation::Relay, statement, &[slot, name]).await?;
+    Ok(rows.first().and_then(|row| row.get(0)))
+}
+
+/// Deletes the record of a consumer.
+pub async fn forget(admin: &Admin, slot: &str, name: &str) -> Result<(), Error> {
+    let statement = "delete from postrider.consumer where slot = $1 and name = $2";
+    admin.query("forget the consumer", Operation::Operate, statement, &[slot, name]).await.map(drop)
+}
+
+/// Gives a record a name that no other has.
+pub async fn rename(admin: &Admin, slot: &str, name: &str, new_name: &str) -> Result<(), Error> {
+    let statement = "update postrider.consumer set name = $3 where slot = $1 and name = $2";
+    admin.query("rename the consumer", Operation::Operate, statement, &[slot, name, new_name]).await.map(drop)
 }

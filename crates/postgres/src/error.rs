@@ -308,6 +308,8 @@ pub enum Reason {
     SlotReplaced,
     /// The slot was recorded on another server or another timeline.
     SlotElsewhere,
+    /// The configured broker or virtual host is not the recorded one, so the database may be a copy.
+    OtherBroker,
     /// A backfill is unfinished, or a gap is recorded.
     ExistingRows,
     /// The slot could not be created while transactions are open.

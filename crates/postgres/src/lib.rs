@@ -14,12 +14,14 @@
 //! | `preflight` | checks of the server, publication and slot, and the proof that no rows are missed |
 //! | `outbox_table` | the description of an outbox table, and SQL that reads its columns |
 //! | `marking::row` | SQL for the key, the content and the mark of a row |
+//! | `marking::history` | the record of a relay's filters, and of the rows that it has left out |
+//! | `marking::skipped` | SQL that recognizes those rows |
 //! | `source` | reading events from the WAL ([`SlotStream`]), by polling ([`PollStream`]) or in a backfill |
 //! | `quarantine` | the relay's reads and writes of undeliverable events |
 //! | `setup` | `init`, slot management and switching the source |
 //! | `consumers` | the record of the described consumers |
 //! | `prune` | deleting old outbox and inbox rows |
-//! | `marking` | marking or deleting published rows, and the record of the rows that were left out |
+//! | `marking` | marking or deleting published rows |
 //! | `findings` | the checks that a relay shares with `doctor` |
 //!
 //! # Statements

@@ -18,7 +18,7 @@ mod apply;
 mod budget;
 mod by_key;
 mod catch_up;
-mod history;
+pub(crate) mod history;
 mod inference;
 mod left_out;
 mod marker;

@@ -233,6 +233,12 @@ impl Outbox {
         &self.from
     }
 
+    /// An SQL expression for the OID of the table or partition that stores the row `o`. It is a constant if the table has no
+    /// partitions, so that a subquery about the table runs only once.
+    pub(crate) fn relation(&self) -> String {
+        if self.from.starts_with("only ") { format!("{}::oid", self.oid) } else { "o.tableoid".to_owned() }
+    }
+
     /// Reads this table without its partitions, and maps its rows as rows of the outbox table `name`.
     pub(crate) fn sent_as(self, name: &TableName) -> Outbox {
         Outbox { from: format!("only {}", self.name), name: name.clone(), ..self }
@@ -393,7 +399,8 @@ impl Outbox {
         self.expression(&self.sources.get(role).column)
     }
 
-    fn expression(&self, name: &str) -> Option<String> {
+    /// The value of a column, a JSON path or the first of some alternatives. Needs [`FUNCTIONS`].
+    pub(crate) fn expression(&self, name: &str) -> Option<String> {
         if let Some(column) = self.find_column(name) {
             return Some(column.reference());
         }
@@ -425,19 +432,34 @@ impl Outbox {
         }
     }
 
-    /// All columns as a text array. It uses each type's output function, as pgoutput does; a cast to text
-    /// differs for some types. A composite value with NULL fields does not count as NULL.
-    pub fn cells(&self) -> String {
-        self.array("text", str::to_owned)
+    /// The text of a JSON array with the name, the type and the value of each column. An oversized value is left out with its
+    /// column, unless that `is_needed`.
+    ///
+    /// Joining text and parsing it once takes less than half the time of nested calls of `jsonb_build_array`.
+    pub fn json_columns(&self, is_needed: impl Fn(&str) -> bool) -> String {
+        let element = |column: &Column| {
+            let start = literal(&format!("[{},{},", serde_json::json!(column.name), column.type_id));
+            let value = column.printed(|text| format!("{start} || to_json({text})::text || ']'"));
+            let element = format!("coalesce({value}, {start} || 'null]')");
+            if is_needed(&column.name) {
+                return element;
+            }
+            let bytes = column.printed(|text| format!("octet_length({text})"));
+            format!("case when ({bytes} > {}) is not true then {element} end", self.value_bytes_max)
+        };
+        let elements = comma_list(self.columns.iter().map(element));
+        format!("concat('[', array_to_string(array[{elements}]::text[], ','), ']')")
     }
 
-    /// [`Self::cells`] as UTF-8 bytes. Text that cannot be converted keeps its original bytes. Needs
-    /// [`FUNCTIONS`].
+    /// All columns as an array of UTF-8 bytes. It uses each type's output function, as pgoutput does; a cast to text differs for
+    /// some types. A composite value with NULL fields does not count as NULL. Text that cannot be converted keeps its original
+    /// bytes. Needs [`FUNCTIONS`].
     pub fn bytes(&self, encoding: Encoding) -> String {
-        self.array("bytea", |printed| match encoding {
+        let convert = |printed: &str| match encoding {
             Encoding::Other => format!("pg_temp.postrider_utf8({printed})"),
             _ => encoding.bytes(printed),
-        })
+        };
+        format!("array[{}]::bytea[]", comma_list(self.columns.iter().map(|column| column.printed(convert))))
     }
 
     /// Like [`Self::bytes`], but a value that the relay would not read is replaced by a zero byte and its length. No text
@@ -459,11 +481,6 @@ impl Outbox {
             return Some(column.reference());
         }
         Some(column.printed(|text| encoding.bytes(text)))
-    }
-
-    fn array(&self, element_type: &str, convert: impl Fn(&str) -> String) -> String {
-        let cells = comma_list(self.columns.iter().map(|column| column.printed(&convert)));
-        format!("array[{cells}]::{element_type}[]")
     }
 }
 

@@ -3,6 +3,7 @@
 pub(crate) mod checks;
 pub mod cloud;
 pub mod coverage;
+pub mod identity;
 pub(crate) mod inspect;
 mod local_times;
 pub(crate) mod lost_discards;
@@ -12,6 +13,7 @@ pub mod relay_row;
 pub(crate) mod restore;
 pub(crate) mod run;
 pub(crate) mod schema_version;
+pub mod served_outboxes;
 pub(crate) mod server_faults;
 pub(crate) mod source_kind;
 pub(crate) mod standbys;

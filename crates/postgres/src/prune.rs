@@ -12,6 +12,7 @@ pub mod rehearsal;
 mod remaining;
 pub(crate) mod retry;
 pub mod survey;
+mod unsent;
 
 use tokio_postgres::types::Type;
 

@@ -3,6 +3,7 @@
 mod apply;
 mod catalog;
 mod component;
+pub mod copy;
 pub mod guard;
 pub(crate) mod init;
 mod locks;

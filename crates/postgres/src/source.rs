@@ -50,6 +50,7 @@ pub mod watch;
 
 pub use crate::outbox_table::{create_helper_functions, describe_outbox, outbox, outboxes};
 pub use backfill::records::stored_backfill_rows;
+pub use backfill::selection::given_up_before;
 pub(crate) use backfill::selection::select_rows;
 pub(crate) use backfill::{backfill_slot, capture_rows, create_slot_with_backfill, delete_backfill};
 pub use backfill::{
@@ -70,5 +71,6 @@ pub use wal::streamed::definitions::{Obstacle, streaming_obstacle};
 pub use wal::streamed::statuses::have_transactions_ended;
 pub use wal::unsendable::check_not_blocked;
 pub use wal::unsendable::{end_of_undecodable_wal, lock_slot, unlock_slot, unsendable_lock};
+pub use wal::visibility::PassedCommits;
 pub use wal::walsender::Protocol;
 pub use wal::watchdog::is_walsender_busy;

@@ -168,8 +168,8 @@ impl Endpoint {
         Self { user: user.to_owned(), password, mechanism: SASLMechanism::Plain, ..self }
     }
 
-    /// Returns `host:port` for messages.
-    pub(crate) fn peer(&self) -> String {
+    /// Returns `host:port`.
+    pub fn peer(&self) -> String {
         if self.host.contains(':') {
             format!("[{}]:{}", self.host, self.port)
         } else {
@@ -210,6 +210,16 @@ impl Endpoint {
     /// The user to log in as.
     pub fn login(&self) -> &str {
         if self.user.is_empty() { "guest" } else { &self.user }
+    }
+
+    /// Whether the broker takes the user from the client's certificate.
+    pub fn is_certificate_login(&self) -> bool {
+        self.mechanism == SASLMechanism::External
+    }
+
+    /// The user, unless only the broker can tell it from the certificate.
+    pub fn known_login(&self) -> Option<&str> {
+        (!self.is_certificate_login() || !self.user.is_empty()).then(|| self.login())
     }
 
     /// Returns the password, reading its file if there is one. The default is `guest` for the user `guest`

@@ -43,7 +43,7 @@ mod url_mistake;
 
 pub use endpoint::{Endpoint, UrlError};
 pub use outage::{Outage, OutageKind};
-pub use protocol::handshake::{agreed_frame_max, release_series};
+pub use protocol::handshake::{agreed_frame_max, cluster_name, release_series};
 pub use publisher::Publisher;
 pub use publisher::event::{Event, State};
 pub use settings::{Backoff, Settings};
@@ -54,9 +54,10 @@ pub use tools::inspect::{
 };
 pub use tools::parking::{ParkedMessage, ParkingError, ParkingQueue, SendBackTo};
 pub use tools::topology::exchange_type::{current_type, exchange_type};
-pub use tools::topology::history::{bind_topology, purge_topology};
-pub use tools::topology::length::{QueueLength, queue_length};
+pub use tools::topology::history::bind_topology;
+pub use tools::topology::length::{QueueLength, queue_length, ready_messages};
+pub use tools::topology::refill::{QueuedMessage, Sink, foreign_queue, has_consumers, remove_messages};
 pub use tools::topology::unbind::unbind_topology;
 pub use tools::topology::{
-    Declaration, Partitions, Topology, TopologyError, TopologyObject, declare_topology,
+    Declaration, OWNER_ARGUMENT, Partitions, Topology, TopologyError, TopologyObject, declare_topology,
 };

@@ -89,6 +89,11 @@ impl Quarantine {
         self.waiting.on_replay_control();
     }
 
+    /// Reads the cancellations of replays from their table, even while nothing else may be read.
+    pub(crate) fn look_for_cancellations(&mut self) {
+        self.waiting.look_for_cancellations();
+    }
+
     /// Notes that the relay is sending events while the stream is late or has ended.
     pub(crate) fn on_behind(&mut self) {
         self.waiting.on_behind();

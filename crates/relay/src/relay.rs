@@ -213,7 +213,7 @@ impl Relay {
     pub fn deadline(&self) -> Option<Duration> {
         let deadlines = [
             self.scheduler.deadline(&self.cx).filter(|_| !self.is_quiet()),
-            self.pause_end(),
+            self.pause_deadline(),
             self.reporter.deadline(),
             self.quarantine.deadline(self.polled_at),
         ];

@@ -19,6 +19,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use postrider_lookup::running_relay::Unacknowledged;
+use postrider_lookup::watch::Reading;
 use postrider_postgres::Inspection;
 use postrider_postgres::marking::Unmarked;
 use postrider_postgres::preflight::tables;
@@ -198,6 +199,10 @@ pub struct Peers {
     pub(crate) quarantine_examples: Vec<Undelivered>,
     /// The delivered rows that are not marked yet; `None` unless the relay is active and marks rows.
     pub(crate) unmarked: Option<Unmarked>,
+    /// The described consumers; `None` unless the relay is active and has read some.
+    pub(crate) consumers: Option<Reading>,
+    /// Whether the relay is active, and its last attempt to prune failed or was held back.
+    pub(crate) is_pruning_stopped: bool,
 }
 
 /// The main loop counts as hung when its last heartbeat is older than this.

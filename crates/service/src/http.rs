@@ -5,6 +5,7 @@
 
 mod admission;
 mod connections;
+pub mod consumer_table;
 mod events;
 pub(crate) mod page;
 pub mod status;
@@ -183,7 +184,10 @@ async fn readyz(State(app): State<AppState>, Query(query): Query<ReadyQuery>) ->
 }
 
 async fn metrics(State(app): State<AppState>) -> Response {
-    let page = app.metrics.render(&app.health_state.read(), app.health_state.source());
+    let mut page = app.metrics.render(&app.health_state.read(), app.health_state.source());
+    if let Some(reading) = app.health_state.peers().consumers {
+        page += &crate::metrics::consumers::render(&app.slot, &reading.list);
+    }
     ([(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], page).into_response()
 }
 

@@ -1,9 +1,9 @@
-//! Prometheus metrics. This is the only file of the binary that registers series.
+//! Prometheus metrics. This is the only module of the binary that registers series.
 //!
-//! Every series exists from the start, so that `rate()` sees the first increment. Most values are copied from
+//! Every series of the relay itself exists from the start, so that `rate()` sees the first increment. Most values are copied from
 //! the current [`Health`] at each scrape. Only histograms and outages are accumulated here.
 
-#![expect(clippy::disallowed_macros, reason = "this is the one file that registers series")]
+#![expect(clippy::disallowed_macros, reason = "this is the one module that registers series")]
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
@@ -17,6 +17,7 @@ use postrider_relay::{Delivered, Ignored, Reason};
 
 use crate::health::{Health, NotReady, SlotFigures, Source, Waiting};
 
+pub mod consumers;
 mod list;
 
 use list::{

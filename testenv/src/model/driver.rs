@@ -341,14 +341,23 @@ impl<'a> Driver<'a> {
             }
             RowAction::Delete => self.writer.batch_execute(&self.outbox.delete(&ids)).await?,
             RowAction::Overwrite | RowAction::MoveOn => {
-                self.clusters.connect(ADMIN).await?.batch_execute(&own_table::update(action, &ids)).await?;
+                self.update_rows(&ids, &own_table::update(action, &ids)).await?;
             }
-            // A session reports its statistics when it ends, and otherwise only after some seconds.
-            RowAction::Update => {
-                self.clusters.connect(ADMIN).await?.batch_execute(&self.outbox.correct(&ids)).await?;
-            }
+            RowAction::Update => self.update_rows(&ids, &self.outbox.correct(&ids)).await?,
         }
         Ok(())
+    }
+
+    /// Checks that a pending timer among `ids` cannot be postponed, and then runs `update` as a correction.
+    async fn update_rows(&self, ids: &[String], update: &str) -> Result<()> {
+        // A session reports its statistics when it ends, and otherwise only after some seconds.
+        let session = self.clusters.connect(ADMIN).await?;
+        match session.execute(&self.outbox.postpone(ids), &[]).await {
+            Ok(rows) => anyhow::ensure!(rows == 0, "an update has postponed a pending timer"),
+            Err(error) if error.code() == Some(&tokio_postgres::error::SqlState::CHECK_VIOLATION) => {}
+            Err(error) => return Err(error.into()),
+        }
+        Ok(session.batch_execute(&format!("set postrider.correct_timers = on; {update}")).await?)
     }
 
     async fn change_database(
@@ -564,6 +573,11 @@ fn configure(program: Program, setup: &Setup, name: RelayName) -> Program {
         settings.extend([("message.reply_to", "reply.{id}"), ("message.content_encoding", "identity")]);
     }
     let program = own_table::with_settings(program, Settings::at_start(setup), name);
+    // After a change of these settings, a command can run before a relay has started with them.
+    let program = program.argument(
+        "--accept-difference=outbox.only,outbox.published_at,outbox.published_also,outbox.published_value,\
+         outbox.unpublished_values,outbox.delete_published",
+    );
     settings.into_iter().fold(program, |program, (key, value)| program.set(key, value))
 }
 

@@ -137,6 +137,8 @@ pub(super) struct Model {
     has_second_table: bool,
     /// `prune` has deleted a row, so no period of the model is complete.
     was_pruned: bool,
+    /// The filter has been removed. Nobody has decided about the rows with a lower label, which it may have left out.
+    undecided_below: Option<Label>,
     /// Outbox rows have been updated or rewritten, or the statistics that would show it are lost.
     may_have_changed_rows: bool,
     pub(super) report: Report,
@@ -158,6 +160,7 @@ impl Model {
             was_restored: false,
             has_second_table: false,
             was_pruned: false,
+            undecided_below: None,
             may_have_changed_rows: false,
             report: Report::default(),
             touched: BTreeSet::new(),

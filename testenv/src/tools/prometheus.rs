@@ -18,8 +18,8 @@ const ANSWER_LIMIT: Duration = Duration::from_secs(20);
 const MINUTE_S: u64 = 2;
 /// Thresholds that would take too long or too much disk space to reach, with their replacements.
 const THRESHOLDS: [(&str, &str); 10] = [
-    ("attempt_seconds) > 900", "attempt_seconds) > 10"),
-    ("overdue_seconds) > 600", "overdue_seconds) > 5"),
+    (r#"attempt_seconds{slot=""}) > 900"#, r#"attempt_seconds{slot=""}) > 10"#),
+    (r#"overdue_seconds{slot=""}) > 600"#, r#"overdue_seconds{slot=""}) > 5"#),
     ("postrider_oldest_spilled_seconds > 900", "postrider_oldest_spilled_seconds > 10"),
     ("postrider_scheduled_late_seconds > 60", "postrider_scheduled_late_seconds > 5"),
     ("postrider_oldest_pending_seconds > 300", "postrider_oldest_pending_seconds > 10"),

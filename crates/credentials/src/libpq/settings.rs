@@ -24,6 +24,22 @@ pub struct Settings {
     parameters: Parameters,
 }
 
+/// Checks a connection string without reading any file or variable. Returns whether it names a user, or a service that can.
+pub fn check(text: &str) -> Result<bool, UrlError> {
+    let parameters = own_parameters(text)?;
+    hosts(&parameters)?;
+    Ok(parameters.get("user").or(parameters.get("service")).is_some())
+}
+
+fn own_parameters(text: &str) -> Result<Parameters, UrlError> {
+    let mut parameters = Parameters::default();
+    // If the string repeats a parameter, the last value wins.
+    for (name, value) in syntax::parse(text)?.iter().rev() {
+        parameters.set_default(name, value, None)?;
+    }
+    Ok(parameters)
+}
+
 impl Settings {
     /// Parses a connection string and completes it from the service file and the `PG*` variables.
     pub fn parse(text: &str) -> Result<Self, UrlError> {
@@ -41,11 +57,7 @@ impl Settings {
 
     fn parse_in(text: &str, env: Environment<'_>) -> Result<Self, UrlError> {
         let home = env("HOME").map(PathBuf::from).or_else(|| Some(account()?.home));
-        let mut parameters = Parameters::default();
-        // If the string repeats a parameter, the last value wins.
-        for (name, value) in syntax::parse(text)?.iter().rev() {
-            parameters.set_default(name, value, None)?;
-        }
+        let mut parameters = own_parameters(text)?;
         if let Some(service) = parameters.get("service").map(str::to_owned).or_else(|| env("PGSERVICE")) {
             files::apply_service(&mut parameters, &service, home.as_deref(), env)?;
         }
@@ -77,6 +89,18 @@ impl Settings {
     pub fn for_user(&self, user: &str) -> Self {
         let mut settings = Self { user: user.to_owned(), has_own_password: false, ..self.clone() };
         settings.parameters.set_password(std::env::var("PGPASSWORD").unwrap_or_default());
+        settings
+    }
+
+    /// Logs in as `user` instead of the operating system's user, unless a user is configured. `PGPASSWORD` is then not used,
+    /// because it may be meant for that role on another server.
+    #[must_use]
+    pub fn or_user(&self, user: &str) -> Self {
+        let mut settings = self.clone();
+        if self.get("user").is_none() && self.user != user {
+            user.clone_into(&mut settings.user);
+            settings.parameters.set_password(self.own_password().unwrap_or_default().to_owned());
+        }
         settings
     }
 
@@ -149,6 +173,19 @@ mod tests {
         ] {
             let hosts = Settings::parse_in(text, &|_| None).expect(text).hosts;
             assert_eq!(hosts.iter().map(Host::to_string).collect::<Vec<_>>().join(" "), expected);
+        }
+    }
+
+    #[test]
+    fn a_borrowed_user_name_does_not_take_the_environments_password() {
+        let env = |name: &str| (name == "PGPASSWORD").then(|| "hunter2".to_owned());
+        for (text, user, password) in [
+            ("postgres://h/d", "relay", None),
+            ("postgres://:own@h/d", "relay", Some("own")),
+            ("postgres://ops@h/d", "ops", Some("hunter2")),
+        ] {
+            let settings = Settings::parse_in(text, &env).expect(text).or_user("relay");
+            assert_eq!((&*settings.user, settings.get("password")), (user, password), "{text}");
         }
     }
 

@@ -29,5 +29,9 @@
     <module name="StringLiteralEquality"/>
     <module name="UnusedLocalVariable"/>
     <module name="MissingJavadocType"/>
+    <module name="MissingJavadocMethod">
+      <property name="tokens" value="METHOD_DEF, CTOR_DEF"/>
+      <property name="ignoreMethodNamesRegex" value="main"/>
+    </module>
   </module>
 </module>

@@ -20,7 +20,8 @@ pub trait Handle: Send + Sync + 'static {
     /// over to later messages.
     ///
     /// At [`handle_limit`](super::Settings::handle_limit), the future is dropped. That is possible only while it awaits, so
-    /// run blocking code with `tokio::task::spawn_blocking`.
+    /// run blocking code with `tokio::task::spawn_blocking`. A handler that blocks its thread occupies its worker until it
+    /// returns, and then fails.
     ///
     /// The transaction has the session's default isolation level. A serialization failure or a deadlock is retried
     /// without costing an attempt, if the returned error has the database's error among its sources.

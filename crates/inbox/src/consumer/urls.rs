@@ -12,6 +12,7 @@ use super::errors::BoxError;
 #[derive(Clone, PartialEq, Eq)]
 pub struct Urls {
     /// `amqp://user:password@host:port/vhost`, or `amqps`. Several URLs, separated by commas, are tried in turn.
+    /// `amqps` verifies the broker's certificate and host name.
     pub broker: String,
     /// A connection string, which is read as libpq reads it, including `PG*` variables and `~/.pgpass`.
     /// Unlike in libpq, `sslmode=require` also verifies the certificate and host name, against `sslrootcert`

@@ -1,17 +1,17 @@
 //! Measures the consumer loops, and prints Markdown tables.
 //!
-//! `cargo run --release -p postrider-inbox --features sqlx --example client_rates -- [PART]... [LOOP]...`
+//! `cargo run --release -p postrider-inbox --features sqlx --example client_rates -- [PART]... [--rounds=N] [LOOP]...`
 //!
 //! | Part | Measurement |
 //! | --- | --- |
-//! | `--cost` | The CPU time for a message in Python and Go, compared with a handwritten consumer |
-//! | `--modes` | The rates with workers and with batches |
+//! | `--cost` | The rates and the CPU time of the default loop and of batches, compared with a handwritten consumer |
+//! | `--defaults` | The same for the default loop, compared with the latest release |
+//! | `--workers` | The rates of one and eight workers with a slow handler |
 //! | `--replicas` | The rates of one and four replicas of the first loop |
 //! | `--deferred` | The rate of retries and the peak memory, with few and with many deferred messages |
-//! | `--defaults` | The rates with default settings, compared with the latest release |
 //!
-//! The first three parts run by default. Every commit is flushed to disk. Variants
-//! that are compared alternate, so that a change of the machine's speed affects all of them.
+//! By default, `--cost` runs for all loops. Every commit is flushed to disk. `--cost`, `--defaults` and `--replicas`
+//! alternate between their variants in each round, so that a change of the machine's speed affects all of them.
 
 #![expect(dead_code, reason = "the modules are shared with the conformance tests")]
 
@@ -21,133 +21,79 @@ mod env;
 mod loops;
 mod modes;
 mod project;
+mod rates_common;
+mod rates_rust;
+mod rates_side_by_side;
 mod rust_driver;
 mod rust_log;
 
+use std::num::NonZeroUsize;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
-use env::{TestEnv, aggregate, typed};
+use env::TestEnv;
 use futures_util::future::try_join_all;
 use loops::{Consumer, Driver, Loop, Subject};
-use modes::{Mode, Variant};
-use project::{Language, Project};
+use modes::Mode;
+use rates_common::{HANDLER_CALLS, median, numbered, print_head, rate_after};
+use rates_side_by_side::{Contender, compare};
 use rust_driver::DriverSettings;
-use testenv::consumer::{Message, Publisher};
+use testenv::consumer::Publisher;
 use testenv::relay::Usage;
 use testenv::{Pair, PostgresOptions, RabbitMqOptions};
 
 const PLAIN: Mode = Mode { prefetch: 32, ..Mode::SINGLE };
-const WORKERS: Mode = Mode { workers: 8, prefetch: 64, ..PLAIN };
-const BATCHES: Mode = Mode { batch_size: 16, ..PLAIN };
 const PARTITIONS: u16 = 16;
-const COST_ROUNDS: usize = 3;
-const REPLICA_ROUNDS: usize = 5;
-const HANDLER_CALLS: &str = "select last_value from handled_position_seq";
+const DEFAULT_ROUNDS: usize = 9;
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<()> {
-    let (parts, names): (Vec<_>, Vec<_>) = std::env::args().skip(1).partition(|word| word.starts_with("--"));
-    let parts =
-        if parts.is_empty() { ["--cost", "--modes", "--replicas"].map(str::to_owned).into() } else { parts };
-    let chosen = names.iter().map(|name| Loop::parse(name)).collect::<Result<Vec<_>>>()?;
-    let chosen = if chosen.is_empty() { Loop::ALL.into() } else { chosen };
+    let (mut parts, mut loops, mut rounds) = (Vec::new(), Vec::new(), DEFAULT_ROUNDS);
+    for word in std::env::args().skip(1) {
+        match word.as_str() {
+            rates_rust::DRIVER => return rates_rust::run_driver().await,
+            rates_rust::HANDWRITTEN => return rates_rust::run_handwritten().await,
+            _ if let Some(number) = word.strip_prefix("--rounds=") => {
+                rounds = number.parse::<NonZeroUsize>().context("--rounds needs a positive number")?.get();
+            }
+            _ if word.starts_with("--") => parts.push(word),
+            _ => loops.push(Loop::parse(&word)?),
+        }
+    }
+    let parts = if parts.is_empty() { vec!["--cost".to_owned()] } else { parts };
+    let loops = if loops.is_empty() { Loop::ALL.into() } else { loops };
     // Autovacuum would spend CPU time on the databases of earlier measurements.
     let settings = vec![("autovacuum_naptime".to_owned(), "1h".to_owned())];
     let postgres = PostgresOptions { fsync: true, settings, ..PostgresOptions::default() };
     let servers = Pair::start(postgres, RabbitMqOptions::current()?).await?;
     for part in parts {
         match part.as_str() {
-            "--cost" => compare_costs(&servers, &chosen).await?,
-            "--modes" => compare_modes(&servers, &chosen).await?,
-            "--replicas" => compare_replicas(&servers, chosen[0]).await?,
-            "--deferred" => compare_retries(&servers, &chosen).await?,
-            "--defaults" => compare_defaults(&servers, &chosen).await?,
+            "--cost" => {
+                let contenders = [Contender::Handwritten, Contender::Default, Contender::Batches];
+                compare(&servers, &loops, &contenders, rounds).await?;
+            }
+            "--defaults" => {
+                compare(&servers, &loops, &[Contender::Released, Contender::Default], rounds).await?;
+            }
+            "--workers" => compare_workers(&servers, &loops).await?,
+            "--replicas" => compare_replicas(&servers, loops[0], rounds).await?,
+            "--deferred" => compare_retries(&servers, &loops).await?,
             _ => bail!(
-                "unknown part {part}: choose from --cost, --modes, --replicas, --deferred and --defaults"
+                "unknown part {part}: choose from --cost, --defaults, --workers, --replicas and --deferred"
             ),
         }
     }
     Ok(())
 }
 
-async fn compare_costs(servers: &Pair, loops: &[Loop]) -> Result<()> {
-    let title = format!("CPU microseconds per message, as medians of {COST_ROUNDS} rounds");
-    print_head(&title, &["Consumer", "Client", "PostgreSQL", "Broker", "Total", "Ratio"]);
-    for &kind in loops {
-        let (language, line) = match kind {
-            Loop::Python => (Language::Python, r#".venv/bin/python "$CLIENTS/python/tests/handwritten.py""#),
-            Loop::Go => (Language::Go, "./driver handwritten"),
-            _ => continue,
-        };
-        let project = Project::of_library(language).await?;
-        let mut rounds = Vec::new();
-        for _ in 0..COST_ROUNDS {
-            rounds.push([
-                cost_of_handwritten(servers, &project, line, 2000).await?,
-                cost_of_loop(servers, Subject { kind, mode: PLAIN }, 2000).await?,
-                cost_of_loop(servers, Subject { kind, mode: BATCHES }, 4000).await?,
-            ]);
-        }
-        for (row, name) in ["handwritten", "library", "batches of 16"].into_iter().enumerate() {
-            let total = |costs: [f64; 3]| costs.iter().sum::<f64>();
-            let [client, postgres, broker] =
-                [0, 1, 2].map(|column| median(rounds.iter().map(|round| round[row][column])));
-            let ratio = median(rounds.iter().map(|round| total(round[row]) / total(round[0])));
-            let total = median(rounds.iter().map(|round| total(round[row])));
-            println!(
-                "| {kind:?}, {name} | {client:.0} | {postgres:.0} | {broker:.0} | {total:.0} | {ratio:.2} |"
-            );
-        }
-    }
-    Ok(())
-}
-
-async fn cost_of_handwritten(
-    servers: &Pair,
-    project: &Project,
-    line: &str,
-    messages: u32,
-) -> Result<[f64; 3]> {
-    let env = with_backlog(servers, "placed", messages).await?;
-    env.execute("create table handwritten_inbox (message_id text primary key); grant all on handwritten_inbox to ROLE").await?;
-    let mut command = project.program(line);
-    command.env("QUEUE", env.queue.name());
-    let program = env.start_example(command, &env.database_url())?;
-    cost(servers, &env, program.0.pid(), messages).await
-}
-
-async fn cost_of_loop(servers: &Pair, subject: Subject, messages: u32) -> Result<[f64; 3]> {
-    let env = with_backlog(servers, "placed", messages).await?;
-    let consumer = start(&env, subject, 0).await?;
-    cost(servers, &env, pid(&consumer).context("the driver is a process")?, messages).await
-}
-
-/// Returns the CPU microseconds per message of the client, PostgreSQL and the broker. The first tenth is a warm-up.
-async fn cost(servers: &Pair, env: &TestEnv, client: u32, messages: u32) -> Result<[f64; 3]> {
-    let (postgres, broker) = servers.postgres.pid().zip(servers.rabbitmq.pid()).context("the servers run")?;
-    let read_after = async |calls: u32| {
-        env.wait_until(&format!("select ({HANDLER_CALLS}) >= {calls}")).await?;
-        anyhow::Ok((cpu_time::of_trees([client, postgres, broker])?, env.number(HANDLER_CALLS).await?))
-    };
-    let (before, first) = read_after(messages / 10).await?;
-    let (after, last) = read_after(messages).await?;
-    Ok([0, 1, 2].map(|at| after[at].saturating_sub(before[at]).as_secs_f64() * 1e6 / f64::from(last - first)))
-}
-
-async fn compare_modes(servers: &Pair, loops: &[Loop]) -> Result<()> {
-    let columns =
-        ["Loop", "20 ms handler", "20 ms handler, 8 workers", "Fast handler", "Fast handler, batches of 16"];
-    print_head("Messages per second, in a single run", &columns);
+async fn compare_workers(servers: &Pair, loops: &[Loop]) -> Result<()> {
+    let title = "Messages per second with a 20 ms handler, in a single run";
+    print_head(title, &["Loop", "One worker", "8 workers"]);
     for &kind in loops {
         let mut rates = Vec::new();
-        for (handler, messages, mode) in [
-            ("sleep", 50, PLAIN),
-            ("sleep", 500, WORKERS),
-            ("placed", 1500, PLAIN),
-            ("placed", 4000, BATCHES),
-        ] {
-            let env = with_backlog(servers, handler, messages).await?;
+        for (messages, mode) in [(50, Mode::SINGLE), (500, Mode::WORKERS)] {
+            let env = TestEnv::on_servers(servers, &[]).await?;
+            env.send((0..messages).map(|number| numbered(number, "sleep"))).await?;
             let _consumer = start(&env, Subject { kind, mode }, 0).await?;
             rates.push(format!("{:.0}", rate(&env, messages / 5, messages).await?));
         }
@@ -156,41 +102,13 @@ async fn compare_modes(servers: &Pair, loops: &[Loop]) -> Result<()> {
     Ok(())
 }
 
-/// The release's Rust library is left out, because its driver would have to be compiled into this program.
-async fn compare_defaults(servers: &Pair, loops: &[Loop]) -> Result<()> {
-    // The first quarter must be enough for the just-in-time compilers of Java and Node.js.
-    const MESSAGES: u32 = 3000;
-    let title = format!("Messages per second with default settings, as medians of {COST_ROUNDS} rounds");
-    print_head(&title, &["Loop", "Latest release", "This version", "Ratio"]);
-    for &kind in loops.iter().filter(|&&kind| kind != Loop::Rust) {
-        let measure = async |variant| {
-            let env = with_backlog(servers, "placed", MESSAGES).await?;
-            let subject = Subject { kind, mode: Mode { variant, ..Mode::SINGLE } };
-            let adjust = |settings: &mut DriverSettings| {
-                (settings.database_url, settings.amqp_url) = (env.database_url(), env.scope.amqp_url());
-                (settings.retry_for, settings.prefetch) = (None, 0);
-            };
-            let _consumer = subject.start_with(&env, adjust).await?;
-            rate(&env, MESSAGES / 4, MESSAGES).await
-        };
-        let mut rounds = Vec::new();
-        for _ in 0..COST_ROUNDS {
-            rounds.push([measure(Variant::Released).await?, measure(Variant::Plain).await?]);
-        }
-        let [old, new] = [0, 1].map(|column| median(rounds.iter().map(|round| round[column])));
-        let ratio = median(rounds.iter().map(|[old, new]| new / old));
-        println!("| {kind:?} | {old:.0} | {new:.0} | {ratio:.2} |");
-    }
-    Ok(())
-}
-
-async fn compare_replicas(servers: &Pair, kind: Loop) -> Result<()> {
+async fn compare_replicas(servers: &Pair, kind: Loop, count: usize) -> Result<()> {
     let mut rounds = Vec::new();
-    for _ in 0..REPLICA_ROUNDS {
+    for _ in 0..count {
         rounds.push((rate_of_replicas(servers, kind, 1).await?, rate_of_replicas(servers, kind, 4).await?));
     }
     let title = format!(
-        "Messages per second with a 20 ms handler and {PARTITIONS} partitions, as medians of {REPLICA_ROUNDS} rounds"
+        "Messages per second with a 20 ms handler and {PARTITIONS} partitions, as medians of {count} rounds"
     );
     print_head(&title, &["Loop", "One replica", "Four replicas", "Ratio", "Ratio in each round"]);
     let (one, four) =
@@ -254,21 +172,6 @@ async fn measure_retries(servers: &Pair, kind: Loop, deferred: usize) -> Result<
     Ok((rate, pid(&consumer).map(Usage::of).transpose()?.map(|usage| usage.peak_rss_bytes >> 20)))
 }
 
-async fn with_backlog(servers: &Pair, kind: &str, messages: u32) -> Result<TestEnv> {
-    let env = TestEnv::on_servers(servers, &[]).await?;
-    env.send((0..messages).map(|id| numbered(id, kind))).await?;
-    Ok(env)
-}
-
-/// The body is the number of milliseconds that a message of the type `sleep` takes.
-fn numbered(id: u32, kind: &str) -> Message {
-    Message {
-        body: b"20".to_vec(),
-        headers: aggregate(&(id % 1000).to_string()),
-        ..typed(&id.to_string(), kind)
-    }
-}
-
 async fn start(env: &TestEnv, subject: Subject, partitions: u16) -> Result<Consumer> {
     let adjust = |settings: &mut DriverSettings| {
         // The direct URLs bypass the links that inject faults.
@@ -281,20 +184,9 @@ async fn start(env: &TestEnv, subject: Subject, partitions: u16) -> Result<Consu
 /// Waits for this many calls of the handler, and returns the rate of those after the warm-up.
 async fn rate(env: &TestEnv, warm_up: u32, messages: u32) -> Result<f64> {
     env.wait_until(&format!("select ({HANDLER_CALLS}) >= {messages}")).await?;
-    let rate = "(count(*) - 1) / extract(epoch from max(at) - min(at))";
-    Ok(env.text(&format!("select {rate} from handled where position > {warm_up}")).await?.parse()?)
+    rate_after(env, warm_up).await
 }
 
 fn pid(consumer: &Consumer) -> Option<u32> {
     if let Driver::Process(program) = &consumer.driver { Some(program.0.pid()) } else { None }
-}
-
-fn median(values: impl Iterator<Item = f64>) -> f64 {
-    let mut values: Vec<_> = values.collect();
-    values.sort_by(f64::total_cmp);
-    values[values.len() / 2]
-}
-
-fn print_head(title: &str, columns: &[&str]) {
-    println!("\n{title}:\n\n| {} |\n| --- |{}", columns.join(" | "), " ---: |".repeat(columns.len() - 1));
 }

@@ -15,8 +15,8 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
-use tokio_postgres::Transaction;
 use tokio_postgres::types::Type;
+use tokio_postgres::{GenericClient, Transaction};
 
 /// The bounds of the histogram's buckets, in seconds.
 const BUCKETS: [f64; 11] = [0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0];
@@ -253,8 +253,8 @@ fn texts(properties: &BasicProperties) -> [Option<String>; 4] {
     [id, kind, tenant.map(ToString::to_string), correlation]
 }
 
-async fn call_handle(
-    transaction: &Transaction<'_>,
+pub(crate) async fn call_handle(
+    transaction: &impl GenericClient,
     properties: &BasicProperties,
     body: &[u8],
 ) -> Result<(), tokio_postgres::Error> {

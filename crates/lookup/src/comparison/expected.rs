@@ -1,10 +1,12 @@
 //! Decides which messages of an outbox row a consumer should get.
 
 use postrider_config::{Config, Consumer, build};
+use postrider_postgres::consumers::Owed;
 use postrider_relay::{AggregateKey, EventRow, MappingSettings, Message, Position, matches_topic};
 use sha2::{Digest as _, Sha256};
 
 use super::subject::Subject;
+use crate::consumers::selects;
 use crate::events::OutboxRow;
 use crate::events::mapper::RowMapper;
 use crate::evidence::scan::ScannedRow;
@@ -18,6 +20,8 @@ const HEADER_BYTES: usize = 200;
 pub(crate) struct Subscription<'a> {
     config: &'a Config,
     section: Option<&'a Consumer>,
+    /// The periods of that section.
+    owed: &'a [Owed],
     mapper: RowMapper,
     patterns: &'a [String],
     /// The value of `--exchange`.
@@ -67,12 +71,13 @@ pub(crate) struct ExpectedMessage {
 }
 
 impl<'a> Subscription<'a> {
-    pub(crate) fn new(config: &'a Config, subject: &Subject<'a>, types: &'a [String]) -> Self {
+    pub(crate) fn new(config: &'a Config, subject: &'a Subject<'a>, types: &'a [String]) -> Self {
         let (exchange, configured) = (subject.exchange, config.rabbitmq.exchange.constant());
         let is_typed = subject.section.is_none();
         Self {
             config,
             section: subject.section,
+            owed: &subject.owed,
             mapper: RowMapper::new(MappingSettings { only: Vec::new(), ..build::mapping(config) }),
             patterns: subject.bind,
             exchange: exchange.filter(|_| is_typed),
@@ -92,13 +97,21 @@ impl<'a> Subscription<'a> {
     }
 
     pub(crate) fn has_route(&self, route: &Route) -> bool {
-        self.matches(Some(&route.exchange), Some(&route.routing_key))
+        self.matches(Some(&route.exchange), Some(&route.routing_key), |owed| !owed.is_empty())
     }
 
-    /// A value that the row does not give matches.
-    fn matches(&self, exchange: Option<&str>, routing_key: Option<&str>) -> bool {
-        if let (Some(section), Some(exchange), Some(key)) = (self.section, exchange, routing_key) {
-            return section.receives(self.config, exchange, key);
+    /// A value that the row does not give matches. Of a section's periods, only those count that `applies` accepts.
+    fn matches(
+        &self,
+        exchange: Option<&str>,
+        routing_key: Option<&str>,
+        applies: impl Fn(&Owed) -> bool,
+    ) -> bool {
+        if self.section.is_some() {
+            return self.owed.iter().filter(|owed| applies(owed)).any(|owed| match (exchange, routing_key) {
+                (Some(exchange), Some(key)) => selects(self.config, owed, exchange, key),
+                _ => routing_key.is_none_or(|key| matches_topic(&owed.pattern, key)),
+            });
         }
         let is_bound =
             |key| self.patterns.is_empty() || self.patterns.iter().any(|pattern| matches_topic(pattern, key));
@@ -152,7 +165,7 @@ impl<'a> Subscription<'a> {
             self.unmatched_exchange.take_if(|name| exchange == Some(*name));
             self.unmatched_patterns
                 .retain(|pattern| !routing_key.is_some_and(|key| matches_topic(pattern, key)));
-            if has_type && self.matches(exchange, routing_key) {
+            if has_type && self.matches(exchange, routing_key, |owed| owed.includes(scanned.sent_us)) {
                 let sha256 = result.ok().map(|message| Sha256::digest(message.body()).into());
                 expected.is_wanted = true;
                 expected.messages.extend(id.map(|id| ExpectedMessage {

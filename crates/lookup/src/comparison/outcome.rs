@@ -68,10 +68,7 @@ impl Outcome {
     pub fn count(&mut self, Candidate { row, expected }: &Candidate, verdict: Verdict, limit: usize) {
         self.holding.add(row, verdict);
         let (counts, reason) = match verdict {
-            Verdict::Handled => {
-                self.holding.add_handled(row.age, expected.due_us);
-                return self.handled += 1;
-            }
+            Verdict::Handled => return self.handled += 1,
             Verdict::Missing | Verdict::Unexpected => return,
             Verdict::Waiting(reason) | Verdict::Unconfirmed(reason) => (&mut self.waiting, reason),
             Verdict::Unknown(reason) => (&mut self.unknown, reason),

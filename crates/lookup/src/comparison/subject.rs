@@ -1,6 +1,7 @@
 //! Describes the consumer that is compared.
 
 use postrider_config::Consumer;
+use postrider_postgres::consumers::Owed;
 
 use crate::consumers::Described;
 
@@ -11,16 +12,20 @@ pub struct Subject<'a> {
     pub bind: &'a [String],
     pub exchange: Option<&'a str>,
     pub queue: Option<&'a str>,
-    /// The time from which it must have every event.
+    /// The periods whose events it must have, if it has a section.
+    pub owed: Vec<Owed>,
+    /// The earliest start of those periods.
     pub since: Option<String>,
-    /// It is to begin with the history, which has not been sent yet.
+    /// The past events of a pattern have not been sent yet.
     pub awaits_history: bool,
     /// The section that the other fields come from. Its queue was bound with these values, so they cannot be mistyped.
     pub section: Option<&'a Consumer>,
 }
 
 impl<'a> Subject<'a> {
-    pub fn of_section(Described { consumer, since, is_started }: Described<'a>) -> Self {
+    pub fn of_section(described: Described<'a>) -> Self {
+        let awaits_history = described.awaits_history();
+        let Described { consumer, patterns, since } = described;
         Self {
             name: &consumer.name,
             source: consumer.source.as_deref(),
@@ -28,7 +33,8 @@ impl<'a> Subject<'a> {
             exchange: consumer.exchange.as_deref(),
             queue: Some(&consumer.queue),
             since,
-            awaits_history: consumer.history && !is_started,
+            owed: patterns,
+            awaits_history,
             section: Some(consumer),
         }
     }

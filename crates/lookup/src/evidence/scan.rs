@@ -79,6 +79,8 @@ pub struct ScannedRow {
     pub time_us: Option<i64>,
     /// The time by which the row is pruned, in the same unit. It needs [`Selection::deletable`].
     pub(crate) pruning_us: Option<i64>,
+    /// When the row was written or fell due, in the same unit. It decides which of a consumer's patterns apply.
+    pub sent_us: Option<i64>,
     /// When the row was written.
     pub age: Age,
 }
@@ -233,14 +235,15 @@ impl<'a> Scan<'a> {
             |time: Option<String>| time.map_or("null::bigint".to_owned(), |time| unix_us(&time));
         let columns = format!(
             "{} as selectable_id, left(({})::text, 1024) as type_text, {} as due_us, {} as inserted_us, {} as committed_us, {} as now_us,
-             {} as pruning_us",
+             {} as pruning_us, {} as sent_us",
             selectable_id(&table.outbox),
             table.outbox.part_value(Role::EventType),
             unix_us(&format!("case when {due} > {time} then {due} end")),
             table.outbox.inserted_us().as_deref().unwrap_or("null::bigint"),
             nullable_us(table.outbox.insert_commit_time()),
             unix_us("now()"),
-            table.conditions.pruning_us
+            table.conditions.pruning_us,
+            unix_us(&table.conditions.sent)
         );
         let keep = |row: OutboxRow, result: &Row| {
             let now_us = result.get("now_us");
@@ -258,6 +261,7 @@ impl<'a> Scan<'a> {
                 event_type: result.get("type_text"),
                 time_us: result.get::<_, Option<i64>>("due_us").or(row.time_us),
                 pruning_us: result.get("pruning_us"),
+                sent_us: result.get("sent_us"),
                 age,
             };
             keep(&row, scanned, now_us)

@@ -1,6 +1,6 @@
 //! A client for RabbitMQ's management HTTP API. Only `consumers apply` changes anything through it.
 
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use anyhow::{Context as _, bail};
 use bytes::Bytes;
@@ -11,6 +11,9 @@ use reqwest::{Method, StatusCode};
 use serde::de::DeserializeOwned;
 
 use crate::http_client;
+
+/// The limit for one request. It is below that of `doctor`'s checks, so that they can name the cause.
+const TIMEOUT: Duration = Duration::from_secs(14);
 
 /// A client for the API.
 #[derive(Clone)]
@@ -106,10 +109,23 @@ impl Management {
         if let Some((user, password)) = &self.url.login {
             request = request.basic_auth(user, Some(password));
         }
-        let response = http_client::send(request).await.with_context(|| format!("connect to {address}"))?;
-        let date =
-            response.headers().get(DATE).and_then(|date| httpdate::parse_http_date(date.to_str().ok()?).ok());
-        Ok((response.status(), date, http_client::bytes(response).await.context("read the response")?))
+        let exchange = async {
+            let response =
+                http_client::send(request).await.with_context(|| format!("connect to {address}"))?;
+            let date = response
+                .headers()
+                .get(DATE)
+                .and_then(|date| httpdate::parse_http_date(date.to_str().ok()?).ok());
+            anyhow::Ok((
+                response.status(),
+                date,
+                http_client::bytes(response).await.context("read the response")?,
+            ))
+        };
+        let Ok(result) = tokio::time::timeout(TIMEOUT, exchange).await else {
+            bail!("the management API at {address} did not answer within {} s", TIMEOUT.as_secs());
+        };
+        result
     }
 
     fn scheme(&self) -> &'static str {
@@ -135,6 +151,16 @@ mod tests {
     use tokio_rustls::TlsAcceptor;
 
     use super::*;
+
+    #[tokio::test]
+    async fn a_silent_api_is_an_error() -> anyhow::Result<()> {
+        let listener = TcpListener::bind("127.0.0.1:0").await?;
+        let management =
+            Management::parse(&format!("http://{}", listener.local_addr()?)).map_err(anyhow::Error::msg)?;
+        let error = management.get::<u8>(&["whoami"]).await.expect_err("no answer");
+        assert!(format!("{error:#}").contains("did not answer"), "{error:#}");
+        Ok(())
+    }
 
     #[tokio::test]
     async fn https_verifies_the_chain_and_the_name() -> anyhow::Result<()> {

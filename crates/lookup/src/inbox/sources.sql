@@ -8,7 +8,9 @@ with recursive sources (name) as (
         order by consumer, source limit 1) following),
 received as not materialized (
     select source, message_id from postrider.inbox
-    where consumer = $1 and (outcome = 'discarded' and attempts = 0 and last_error is null) is not true)
+    where consumer = $1 and
+        case when last_error = 'an operator has discarded any other message with this id' then 'others'
+        when outcome = 'discarded' and attempts = 0 and last_error is null then 'unseen' end is distinct from 'unseen')
 select name,
     (select message_id from received where source = name order by message_id limit 1) as lowest_id,
     (select message_id from received where source = name order by message_id desc limit 1) as highest_id

@@ -1,6 +1,7 @@
 //! Compares a described consumer with the rows that are about to be pruned. It prints nothing, because a relay runs it too.
 
 use postrider_config::{Config, build};
+use postrider_postgres::consumers::State;
 use postrider_postgres::prune::survey::{Deletable, Survey};
 use postrider_postgres::{Admin, Marking};
 
@@ -15,16 +16,6 @@ use crate::events::EventFilter;
 use crate::evidence::scan::Scan;
 use crate::evidence::scan::selection::Selection;
 
-/// Finds all events before the time `until` of which the inbox has no proof.
-pub async fn compare_until(
-    admin: &Admin,
-    config: &Config,
-    section: &Described<'_>,
-    until: &str,
-) -> anyhow::Result<Lacking> {
-    Ok(compare(admin, config, section, until, &[], |_| false).await?.0)
-}
-
 /// Compares one page of the rows that could be deleted and are before `before_us`.
 pub(super) async fn sample(
     admin: &Admin,
@@ -33,7 +24,7 @@ pub(super) async fn sample(
     survey: &Survey,
     before_us: i64,
 ) -> anyhow::Result<Lacking> {
-    Ok(compare(admin, config, section, "now", &survey.before(before_us), |_| true).await?.0)
+    Ok(compare(admin, config, section, &survey.before(before_us), |_| true).await?.0)
 }
 
 /// Finds the earliest of the rows that could be deleted, are before `before_us`, and of which the inbox has no proof.
@@ -49,9 +40,8 @@ pub(super) async fn earliest(
     let mut lacking = Lacking::default();
     loop {
         let rows = survey.before(lacking.earliest_us.unwrap_or(before_us));
-        let (found, is_finished) =
-            compare(admin, config, section, "now", &rows, |found| found.events > 0).await?;
-        if found.events > 0 {
+        let (found, is_finished) = compare(admin, config, section, &rows, |found| found.events > 0).await?;
+        if found.events > 0 || lacking.events == 0 {
             lacking = found;
         }
         if is_finished || lacking.earliest_us == Some(i64::MIN) {
@@ -65,7 +55,6 @@ async fn compare(
     admin: &Admin,
     config: &Config,
     section: &Described<'_>,
-    until: &str,
     deletable: &[Deletable],
     is_enough: fn(&Lacking) -> bool,
 ) -> anyhow::Result<(Lacking, bool)> {
@@ -73,14 +62,18 @@ async fn compare(
         // The rows of the events that were sent are already gone.
         return Ok((Lacking::default(), true));
     }
+    if section.patterns.iter().any(|owed| owed.state == State::Refilling) {
+        // The inbox may still have records that a rebuild is about to delete.
+        return Err(refusal("its events are being sent again; let postrider consumers start finish").into());
+    }
     check_settings(config)?;
     let (target, subject) = (build::target(config)?, Subject::of_section(section.clone()));
     check_relay(admin, &target).await?;
-    let Some(inbox_admin) = connect_inbox(section.consumer, admin).await? else {
+    let Some(inbox_admin) = connect_inbox(config, section.consumer, admin).await? else {
         return Ok((Lacking::default(), true));
     };
     let inbox = Inbox::open(&inbox_admin, &subject).await?;
-    let filter = EventFilter { until: Some(until.to_owned()), ..EventFilter::default() };
+    let filter = EventFilter { until: Some("now".to_owned()), ..EventFilter::default() };
     let selection =
         Selection { filter: &filter, default_until: None, sent_since: subject.since.as_deref(), deletable };
     let scan = Box::pin(Scan::begin(admin, &target, selection)).await?;

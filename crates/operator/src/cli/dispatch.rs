@@ -11,11 +11,12 @@ use postrider_service::{logs, run};
 use postrider_terminal::notice;
 use tokio::runtime::{Builder, Runtime};
 
-use super::only_relay::use_only_relay;
+use super::comparison::compare;
+use super::relay_choice::use_only_relay;
 use super::{Cli, Command};
 use crate::commands::consumers::arguments::Consumers;
 use crate::commands::{
-    completions, config, consumers, doctor, erase, find, inbox, init, man, parked, preview, prune,
+    completions, config, consumers, doctor, erase, find, identity, inbox, init, man, parked, preview, prune,
     quarantine, queue, recover, replay, scheduled, slot, sql, status, tail, verify,
 };
 
@@ -35,7 +36,12 @@ pub fn start(cli: Cli) -> anyhow::Result<ExitCode> {
 
 fn start_configured(cli: Cli) -> anyhow::Result<ExitCode> {
     let sources = Sources { file: cli.config, variables: std::env::vars_os().collect(), set: cli.set };
-    let mut loaded = sources.load()?;
+    let mut loaded = match &cli.command {
+        Command::Config(args) if args.without_secrets => sources.load_without_secrets()?,
+        _ => sources.load()?,
+    };
+    loaded.config.runs_relay = matches!(cli.command, Command::Run);
+    loaded.config.accepted_differences = cli.accept_difference;
     let recent = logs::init(&loaded.config.log);
     for warning in &loaded.warnings {
         tracing::warn!("{warning}");
@@ -46,8 +52,15 @@ fn start_configured(cli: Cli) -> anyhow::Result<ExitCode> {
         );
     }
     let runtime = runtime_for(&cli.command)?;
-    runtime.block_on(use_only_relay(&cli.command, &mut loaded))?;
-    let result = runtime.block_on(dispatch(cli.command, loaded, recent));
+    let result = runtime.block_on(async {
+        let is_chosen = use_only_relay(&cli.command, &mut loaded).await;
+        let compared = Box::pin(compare(&cli.command, &loaded.config, is_chosen)).await;
+        match (compared, cli.command) {
+            (Ok(()), command) => Box::pin(dispatch(command, loaded, recent)).await,
+            (Err(error), Command::Recover(args)) => recover::with_report(&args, async { Err(error) }).await,
+            (Err(error), _) => Err(error),
+        }
+    });
     runtime.block_on(Server::finish_cancel_requests());
     result
 }
@@ -77,6 +90,11 @@ async fn dispatch(command: Command, loaded: Loaded, recent: Recent) -> anyhow::R
         Command::Doctor(args) => Box::pin(doctor::doctor(config, args)).await,
         Command::Erase(args) => erase::erase(config, &args).await,
         Command::Find(args) => Box::pin(find::find(config, &args)).await,
+        Command::Identity(args) => {
+            let set_up =
+                async |source, creation| init::set_up_without_old_rows(config, source, creation).await;
+            Box::pin(identity::identity(config, &args, set_up)).await
+        }
         Command::Inbox(args) => inbox::inbox(config, &args).await,
         Command::Init(args) => init::init(config, &args).await,
         Command::Parked(args) => parked::parked(config, &args).await,
@@ -88,7 +106,7 @@ async fn dispatch(command: Command, loaded: Loaded, recent: Recent) -> anyhow::R
         Command::Replay(args) => replay::replay(config, &args).await,
         Command::Scheduled(args) => scheduled::scheduled(config, &args).await,
         Command::Slot(args) => slot::slot(config, &args).await,
-        Command::Status(args) => status::status(config, args).await,
+        Command::Status(args) => Box::pin(status::status(config, args)).await,
         Command::Tail(args) => tail::tail(config, &args).await,
         Command::Verify(args) => Box::pin(verify::verify(&loaded, &args)).await,
     }

@@ -3,7 +3,7 @@
 use clap::Command;
 
 /// The examples of each top-level command, without the program's name.
-const EXAMPLES: [(&str, &[&str]); 19] = [
+const EXAMPLES: [(&str, &[&str]); 20] = [
     ("run", &["run --config postrider.toml"]),
     ("init", &["init --roles", "init --source polling --dry-run"]),
     ("doctor", &["doctor", "doctor --fix"]),
@@ -36,6 +36,7 @@ const EXAMPLES: [(&str, &[&str]); 19] = [
         ],
     ),
     ("recover", &["recover --dry-run"]),
+    ("identity", &["identity show", "identity new --yes"]),
     (
         "inbox",
         &[

@@ -13,6 +13,19 @@ use tokio_postgres::types::Type;
 
 use super::deferred::{escaped_name, stored_names};
 
+/// Returns the consumers of a database that have deferred a message with one of these ids or of these aggregates.
+pub(crate) async fn deferring(
+    admin: &Admin,
+    ids: &[&str],
+    aggregates: &[AggregateKey],
+) -> Result<Vec<String>, Error> {
+    let names: Vec<String> = aggregates.iter().flat_map(stored_names).collect();
+    let parameters: [Parameter<'_>; 2] = [(&ids, Type::TEXT_ARRAY), (&names, Type::TEXT_ARRAY)];
+    let statement = include_str!("consumer/deferring.sql");
+    let rows = query_by_index(admin, "read the inbox", Operation::ReadInbox, statement, &parameters).await?;
+    Ok(rows.iter().map(|row| row.get("consumer")).collect())
+}
+
 /// The records of one consumer for the messages of one sender.
 pub(crate) struct ConsumerInbox {
     pub(crate) admin: Admin,

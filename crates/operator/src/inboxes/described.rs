@@ -1,7 +1,7 @@
 //! Opens the inbox of a consumer that the configuration describes, for `find` and `erase`.
 
 use anyhow::bail;
-use postrider_config::Consumer;
+use postrider_config::{Config, Consumer};
 use postrider_lookup::consumers::{Described, connect_inbox};
 use postrider_lookup::inbox::inbox_sources;
 use postrider_postgres::{Admin, preflight};
@@ -10,9 +10,13 @@ use postrider_terminal::table::quoted_list;
 use super::consumer::ConsumerInbox;
 
 /// Returns `None` if the consumer has no inbox.
-pub(crate) async fn open(described: &Described<'_>, outbox: &Admin) -> anyhow::Result<Option<ConsumerInbox>> {
+pub(crate) async fn open(
+    config: &Config,
+    described: &Described<'_>,
+    outbox: &Admin,
+) -> anyhow::Result<Option<ConsumerInbox>> {
     let consumer = described.consumer;
-    let Some(admin) = Box::pin(connect_inbox(consumer, outbox)).await? else { return Ok(None) };
+    let Some(admin) = Box::pin(connect_inbox(config, consumer, outbox)).await? else { return Ok(None) };
     if !preflight::has_inbox(&admin).await? {
         bail!(
             "find an inbox in its database: correct inbox in its section, or run postrider consumers apply"

@@ -18,8 +18,9 @@ use postrider_postgres::quarantine::view::SCAN_TIMEOUT;
 use postrider_postgres::source::backfill::order;
 use postrider_postgres::sql::quote::comma_list;
 use postrider_postgres::sql::state::RowState::Scheduled;
-use postrider_postgres::{Admin, Error, FatalProblem, Reason, RelayTarget, TableName, literal, source};
+use postrider_postgres::{Admin, Error, FatalProblem, Reason, RelayTarget, literal, source};
 use postrider_relay::{Columns, Lsn, Role, RowFilter};
+use serde_json::json;
 use tokio::sync::Mutex;
 use tokio_postgres::Row;
 use tokio_postgres::types::Type;
@@ -111,34 +112,26 @@ fn insert_statement(
     id: i64,
 ) -> String {
     let destination = match to {
-        ReplayTo::OwnRoute => "'exchange', null".to_owned(),
-        ReplayTo::Exchange(name) => format!("'exchange', {}", literal(name)),
-        ReplayTo::Queue(name) => format!("'exchange', '', 'queue', {}", literal(name)),
+        ReplayTo::OwnRoute => r#""exchange":null"#.to_owned(),
+        ReplayTo::Exchange(name) => format!(r#""exchange":{}"#, json!(name)),
+        ReplayTo::Queue(name) => format!(r#""exchange":"","queue":{}"#, json!(name)),
     };
     let limit = |row: &RowLocation| {
         plan.message_limits.get(&row.index).map_or("null".to_owned(), ToString::to_string)
     };
     let limits = comma_list(rows.iter().map(limit));
     // The relay cannot read a request with an oversized value, so such a value is left out unless the message needs it.
-    let used = comma_list(target.mapped_columns.iter().chain(&target.columns).map(|name| literal(name)));
+    let is_used =
+        |column: &str| target.mapped_columns.iter().chain(&target.columns).any(|name| name == column);
     let table = |outbox: &Outbox| {
-        let TableName { schema, table } = &outbox.name;
+        let (slot, name) = (json!(target.slot()), json!([outbox.name.schema, outbox.name.table]));
         format!(
-            "select e.at, jsonb_build_object('id', {id}, 'slot', {}, 'table', jsonb_build_array({}, {}),
-               {destination}, 'messages', (array[{limits}]::integer[])[e.at], 'fired', {}, 'columns', (
-                 select jsonb_agg(jsonb_build_array(c.name, c.type, c.cell) order by c.at)
-                 from unnest(array[{}]::text[], array[{}]::bigint[], {}) with ordinality c(name, type, cell, at)
-                 where c.name = any (array[{used}]::text[]) or (octet_length(c.cell) > {}) is not true))
-               as argument
-             {}",
-            literal(target.slot()),
-            literal(schema),
-            literal(table),
+            r#"select e.at, concat({}, ',"messages":' || (array[{limits}]::integer[])[e.at]::text,
+                 ',"fired":', ({})::text, ',"columns":', {}, '}}')::jsonb as argument
+               {}"#,
+            literal(&format!(r#"{{"id":{id},"slot":{slot},"table":{name},{destination}"#)),
             has_fired(target, outbox).as_deref().unwrap_or("false"),
-            comma_list(outbox.columns.iter().map(|column| literal(&column.name))),
-            outbox.type_ids(),
-            outbox.cells(),
-            outbox.value_bytes_max,
+            outbox.json_columns(is_used),
             from_locations(outbox)
         )
     };

@@ -121,6 +121,21 @@ impl Server {
         Server { user: user.to_owned(), password: None, settings, ..self }
     }
 
+    /// See [`Settings::or_user`].
+    #[must_use]
+    pub fn or_user(self, user: &str) -> Server {
+        let settings = Arc::new(self.settings.or_user(user));
+        Server { user: settings.user.clone(), settings, ..self }
+    }
+
+    /// Another database of the same server, with the same login.
+    #[must_use]
+    pub fn for_database(self, database: &str) -> Server {
+        let mut settings = Settings::clone(&self.settings);
+        database.clone_into(&mut settings.database);
+        Server { database: database.to_owned(), settings: Arc::new(settings), ..self }
+    }
+
     /// The configured password in the form in which the server stores it, so that no statement contains the password itself.
     pub fn password_verifier(&self) -> Result<Option<String>, UrlError> {
         let password = self.password.as_ref().map(Password::read).transpose()?;

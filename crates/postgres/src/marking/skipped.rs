@@ -8,6 +8,7 @@ use crate::connect::sqlstate::Operation;
 use crate::error::Error;
 use crate::preflight::coverage::gap::Gap;
 
+pub(crate) use conditions::may_be_undecided;
 pub(super) use conditions::undecided_rows;
 pub use conditions::{
     is_after_skipped_ranges, may_be_given_up, may_be_older, may_be_skipped, may_have_changed,
@@ -66,6 +67,7 @@ impl<'a> Skipped<'a> {
             to.as_deref(),
             range.ended_at,
             given_up.as_deref(),
+            matches!(self, Self::Gap(_)).then_some("true"),
         ];
         let statement = include_str!("skipped/record.sql");
         admin.query_nullable(RECORD, Operation::Relay, statement, &parameters).await.map(drop)

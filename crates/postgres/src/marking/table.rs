@@ -188,10 +188,12 @@ pub(super) fn action(marking: &Marking) -> &'static str {
 
 /// Returns a statement that marks rows of the table or partition $1. The parameter $2 lists their ctids, and $3 their
 /// transaction ids, because a newer row may have reused a ctid.
+///
+/// The events of these rows are finished, so the statement turns off the guard of pending timers, which costs more than a mark.
 pub(super) fn mark_statement(outbox: &Outbox, mark: &Mark) -> String {
     let (table, lock) = (outbox.from(), mark.lock());
     let condition = format!(
-        "o.tableoid = $1::oid and o.ctid = any (array(
+        "(select set_config('postrider.correct_timers', 'on', true)) = 'on' and o.tableoid = $1::oid and o.ctid = any (array(
            select o.ctid from {table} o where o.tableoid = $1::oid and o.ctid = any (string_to_array($2, ' ')::tid[])
              and o.xmin::text in (select unnest(string_to_array($3, ' '))) {lock}))"
     );

@@ -193,7 +193,7 @@ impl Inspection {
         };
         // An upgrade or a restore also assigns a new OID. The identity check reports that case.
         if let Some(record) = &self.record
-            && let Some(slot) = &self.slot
+            && let Some(slot) = self.slot.as_ref().filter(|slot| slot.is_ours(&self.database))
             && record.publication_oid != publication.oid
             && (record.system_identifier == self.system_identifier || !self.publication_is_older_than(slot))
         {
@@ -287,6 +287,18 @@ impl Inspection {
         };
         let free = name_after(&self.database, |free| free == name);
         let what = format!("the slot {name} is {kind}");
+        // Stored and discarded events are recorded by relay name, so a relay with a new name would send them.
+        if let Some((record, publication)) = self.record.as_ref().zip(self.publication.as_ref())
+            && record.publication_oid != publication.oid
+            && slot.database.as_ref().is_some_and(|database| *database != self.database)
+        {
+            let why = format!(
+                "this database was probably restored from a dump of that one. If it is a copy, give it a broker of its own, set \
+                 postgres.slot = {free:?}, and run `postrider identity new --replaces {name} --yes`. If it replaces the other \
+                 database, run `postrider slot drop --yes` there, and then `postrider recover` here"
+            );
+            return Err(FatalProblem::new(Reason::SlotKind, what, why));
+        }
         let why = format!(
             "the relay needs a permanent pgoutput slot in the database {}; slot names are \
              shared by all databases of a server, and this slot probably belongs to another \

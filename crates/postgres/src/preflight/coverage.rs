@@ -66,7 +66,7 @@ pub struct Coverage {
 pub(crate) struct LifeCycles {
     /// The entries, without those of the target's tables that the relay reads as usual.
     pub(crate) tables: BTreeMap<String, Entry>,
-    /// The hash of the latest relay's settings.
+    /// The settings with which the latest relay builds messages.
     pub(crate) mapping: Option<String>,
     /// The gaps of added tables that neither the relay nor the target has. They cannot be recovered yet.
     pub(crate) growing_gaps: Vec<Gap>,

@@ -6,16 +6,20 @@
 //! the rows of every table that has its trigger. With both sources, the events of an unlisted table take its recorded route.
 //!
 //! `life_cycle` has the transitions, `record` applies them, and `reading` tells a session what the record means for it.
+//! The same steps record the [`settings`], and the tables that have [`payloads`].
 
 pub(crate) mod life_cycle;
+pub mod payloads;
 mod reading;
 mod record;
+pub mod settings;
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use self::life_cycle::{Event, Listing, State};
 use self::record::{Record, Writer};
+use self::settings::Settings;
 use crate::connect::admin::Admin;
 use crate::connect::sqlstate::Operation;
 use crate::error::Error;
@@ -33,15 +37,21 @@ const POLL: Duration = Duration::from_millis(100);
 pub struct Listed {
     routes: BTreeMap<String, Route>,
     mapping: String,
+    settings: Settings,
+    is_relay: bool,
 }
 
 impl Listed {
-    /// `mapping` is a hash of all settings that shape a message, other than the tables and their routes.
-    pub fn new(tables: impl IntoIterator<Item = (TableName, Route)>, mapping: String) -> Self {
-        Self {
-            routes: tables.into_iter().map(|(table, route)| (table.to_string(), route)).collect(),
-            mapping,
-        }
+    /// `mapping` is a JSON object with those `settings` that shape a message, other than the tables and their routes. Without
+    /// `is_relay`, a takeover is that of a command, and the relay's recorded settings stay.
+    pub fn new(
+        tables: impl IntoIterator<Item = (TableName, Route)>,
+        mapping: String,
+        settings: Settings,
+        is_relay: bool,
+    ) -> Self {
+        let routes = tables.into_iter().map(|(table, route)| (table.to_string(), route)).collect();
+        Self { routes, mapping, settings, is_relay }
     }
 
     fn get(&self, name: &str) -> Option<Listing<'_>> {
@@ -96,6 +106,11 @@ pub async fn record_init(
     additions: &Additions,
 ) -> Result<Vec<TableName>, Error> {
     let Some(record) = Record::read(admin, target.slot()).await? else { return Ok(Vec::new()) };
+    // An entry without a mapping is left from an `init` that has failed, so its table has never been an outbox.
+    let listed_before =
+        record.entries.iter().filter(|(_, entry)| entry.mapping.is_some()).map(|(name, _)| name);
+    let outboxes: Vec<_> = listed_before.chain(&record.read).chain(listed.routes.keys()).cloned().collect();
+    payloads::record(admin, target.slot(), &outboxes, target.archive.as_ref()).await?;
     let omitted = || record.read.iter().filter(|name| listed.get(name).is_none());
     if omitted().any(|name| record.entries.get(name).is_some_and(|entry| entry.state != State::Removed)) {
         // No later check reports what a removed table has missed until now.
@@ -161,6 +176,8 @@ pub async fn record_takeover(
     listed: &Listed,
     inspection: &Inspection,
 ) -> Result<bool, Error> {
+    let outboxes: Vec<_> = listed.routes.keys().cloned().collect();
+    payloads::record(admin, target.slot(), &outboxes, target.archive.as_ref()).await?;
     let polls = inspection.source().kind() == Source::Polling;
     record::update(admin, target.slot(), listed, Writer::Relay, |table| match listed.get(table.name) {
         Some(listing) => Some(Event::TakenOver(listing)),

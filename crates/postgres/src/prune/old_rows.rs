@@ -9,6 +9,7 @@ use std::time::Duration;
 use postrider_relay::{Columns, EpochUnit};
 use tokio_postgres::Row;
 
+use super::unsent::Unsent;
 use crate::connect::admin::Admin;
 use crate::connect::sqlstate::Operation;
 use crate::error::{Error, FatalProblem, Reason};
@@ -41,7 +42,7 @@ pub struct Unchecked {
     pub from_us: Option<i64>,
     /// The rows whose events were quarantined when the run began, each as the OID of its table and its id.
     pub(super) ids: Vec<(u32, String)>,
-    /// The OIDs of the daily partitions that have an old row which was not compared.
+    /// The OIDs of the daily partitions that have an old row which was not compared, or not sent.
     pub(super) partitions: Vec<u32>,
 }
 
@@ -81,13 +82,18 @@ pub(super) struct Conditions {
     pub(super) passed: String,
     /// The event is waiting in the quarantine.
     pub(super) quarantined: String,
+    /// The row was neither sent nor given up.
+    pub(super) unsent: Unsent,
 }
 
 impl Conditions {
     /// The row may be deleted. An index cannot serve this condition, so it does not compete with a list of locations.
     pub(super) fn is_deletable(&self) -> String {
-        let Self { old, written, passed, quarantined } = self;
-        format!("({old} and {written} and {passed} and not ({quarantined})) is true")
+        let Self { old, written, passed, quarantined, unsent } = self;
+        format!(
+            "({old} and {written} and {passed} and not ({quarantined}) and not {}) is true",
+            unsent.condition()
+        )
     }
 }
 
@@ -121,6 +127,8 @@ pub(super) struct Facts {
     pub(super) is_indexed: bool,
     /// The time before which a row is old. A constant lets the planner leave out the recent partitions.
     pub(super) cutoff: String,
+    /// The same time in microseconds since the Unix epoch.
+    pub(super) cutoff_us: i64,
     /// Whether `track_commit_timestamp` is on.
     pub(super) tracks_commits: bool,
     /// Whether the schema has `postrider.clock` and `postrider.pruned`, which release 0.14.0 has added.
@@ -150,6 +158,7 @@ impl Facts {
             time: row.get("time_type"),
             is_indexed: row.get("is_indexed"),
             cutoff: format!("timestamptz {}", literal(row.get("cutoff"))),
+            cutoff_us: row.get("cutoff_us"),
             tracks_commits: row.get("tracks_commits"),
             keeps_history: row.get("keeps_history"),
             daily_partitions: row.get("daily_partitions"),
@@ -241,10 +250,11 @@ impl Facts {
         format!("greatest(({time})::timestamptz, case when {due} < {} then {due} end)", self.cutoff)
     }
 
-    /// A query for the old rows. Its first row counts those that are `deletable`, `recent`, `waiting` for a relay and `quarantined`.
-    /// With `lists_batches`, up to [`BATCHES_MAX`] further rows are each a [`Batch`] of the deletable ones.
+    /// A query for the old rows. Its first row counts those that are `deletable`, `recent`, `waiting` for a relay, `quarantined`,
+    /// `filtered` and `undecided`. With `lists_batches`, up to [`BATCHES_MAX`] further rows are each a [`Batch`] of the deletable ones.
     pub(super) fn search(&self, table: &TableName, conditions: &Conditions, lists_batches: bool) -> String {
-        let Conditions { old, written, passed, quarantined } = conditions;
+        let Conditions { old, written, passed, quarantined, unsent: Unsent { filtered, undecided, .. } } =
+            conditions;
         let old = self.searchable(old);
         let is_ordered = |name: &str| {
             name.starts_with("timestamp") || ["date", "integer", "bigint", "numeric"].contains(&name)
@@ -258,22 +268,25 @@ impl Facts {
         format!(
             "with pages as materialized (
                select relation, place[0]::bigint as page, min(time) as earliest, max(time) as latest,
-                 min(place[1]::integer) filter (where passed and not parked and written) as first_item,
-                 max(place[1]::integer) filter (where passed and not parked and written) as last_item,
-                 count(*) filter (where passed and not parked and written) as deletable,
-                 count(*) filter (where passed and not parked and not written) as recent,
-                 count(*) filter (where not passed) as waiting, count(*) filter (where passed and parked) as quarantined
-               from (select o.tableoid as relation, o.ctid::text::point as place, {time} as time, {passed} as passed,
-                       {quarantined} as parked, {written} as written
+                 min(place[1]::integer) filter (where state = 'deletable') as first_item,
+                 max(place[1]::integer) filter (where state = 'deletable') as last_item,
+                 count(*) filter (where state = 'deletable') as deletable, count(*) filter (where state = 'recent') as recent,
+                 count(*) filter (where state = 'waiting') as waiting,
+                 count(*) filter (where state = 'quarantined') as quarantined,
+                 count(*) filter (where state = 'filtered') as filtered, count(*) filter (where state = 'undecided') as undecided
+               from (select o.tableoid as relation, o.ctid::text::point as place, {time} as time,
+                       case when not ({passed}) then 'waiting' when {quarantined} then 'quarantined'
+                         when not ({written}) then 'recent' when {filtered} then 'filtered' when {undecided} then 'undecided'
+                         else 'deletable' end as state
                      from {} o where {old} offset 0) o
                group by 1, 2)
              select null::oid as relation, 0::bigint as batch, null as pages, null as earliest, null as latest,
                sum(deletable)::bigint as deletable, sum(waiting)::bigint as waiting, sum(quarantined)::bigint as quarantined,
-               sum(recent)::bigint as recent
+               sum(recent)::bigint as recent, sum(filtered)::bigint as filtered, sum(undecided)::bigint as undecided
              from pages
              union all
              (select relation, batch, string_agg(concat_ws(',', page, first_item, last_item), ' '),
-                min(earliest)::text, max(latest)::text, null, null, null, null
+                min(earliest)::text, max(latest)::text, null, null, null, null, null, null
               from (select *, (row_number() over (partition by relation order by page) - 1) / {BATCH_PAGES} as batch
                     from pages where deletable > 0) p
               group by 1, 2 limit {limit})

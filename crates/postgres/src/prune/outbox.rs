@@ -1,7 +1,7 @@
 //! Deletes old outbox rows while applications write and the relay runs.
 //!
-//! A row is deleted only if [`super::delivered`] shows that no relay needs it. Commits are compared by
-//! transaction id, so no per-row state is needed and concurrent updates are safe.
+//! A row is deleted only if [`super::delivered`] shows that no relay needs it, and it is not [`super::unsent`].
+//! Commits are compared by transaction id, so no per-row state is needed and concurrent updates are safe.
 
 use std::time::{Duration, Instant};
 
@@ -13,10 +13,12 @@ use super::delivered::{Limits, quarantined_rows};
 use super::old_rows::{BATCHES_MAX, Batch, Conditions, Facts, Retention, archive_statement, with_due_time};
 use super::partitions::{create_partitions, drop_partitions};
 use super::retry::{SETTINGS, retry_after_conflict, retry_while_locked};
+use super::unsent::Unsent;
 use crate::connect::admin::Admin;
 use crate::connect::sqlstate::Operation;
 use crate::error::{Error, mentions};
 use crate::outbox_table::Outbox;
+use crate::preflight::tables::payloads;
 use crate::preflight::untrusted_code::Access;
 use crate::sql::quote::quoted;
 use crate::sql::target::{RelayTarget, TableName};
@@ -38,6 +40,15 @@ pub struct Pruned {
     /// Rows of old events that stay, because they may have been written within the retention period.
     #[serde(skip_serializing_if = "is_zero")]
     pub recent: u64,
+    /// Old rows that stay, because `outbox.only` leaves them out.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub filtered: u64,
+    /// Old rows that stay, because they may not have been sent and nobody has given them up.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub undecided: u64,
+    /// Whether those two kinds of row have added a problem to `held_by`.
+    #[serde(skip)]
+    pub needs_decision: bool,
     /// The problems that keep old rows until an operator acts, each with its fix.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub held_by: Vec<String>,
@@ -103,6 +114,7 @@ pub(super) struct Table {
     pub(super) time_us: String,
     /// See [`Conditions::old`].
     old: String,
+    pub(super) unsent: Unsent,
 }
 
 impl Table {
@@ -123,8 +135,30 @@ impl Table {
         if let Some(from_us) = retention.unchecked.from_us {
             old = format!("{old} and {time_us} < {from_us}");
         }
-        source::create_helper_functions(admin, PRUNE, &old).await?;
-        Ok(Self { outbox, facts, time_us, old })
+        let unsent = Box::pin(Unsent::read(admin, target, &outbox)).await?;
+        source::create_helper_functions(admin, PRUNE, &format!("{old} {}", unsent.condition())).await?;
+        Ok(Self { outbox, facts, time_us, old, unsent })
+    }
+
+    /// Extends `retention` so that it keeps the daily partitions that have an unsent row, and those that are not old yet.
+    async fn keeping_unsent_partitions(
+        &self,
+        admin: &Admin,
+        retention: &Retention,
+    ) -> Result<Retention, Error> {
+        let mut retention = retention.clone();
+        if self.unsent.is_possible() {
+            let statement = format!(
+                "select distinct o.tableoid from {} o where {} and {}",
+                self.outbox.from(),
+                self.old,
+                self.unsent.condition()
+            );
+            let partitions = search(admin, &statement, false).await?;
+            retention.unchecked.partitions.extend(partitions.iter().map(|row| row.get::<_, u32>(0)));
+            retention.kept_from_us = Some(self.facts.cutoff_us);
+        }
+        Ok(retention)
     }
 
     /// Also returns the reasons why the rows that no relay has passed stay until an operator acts.
@@ -141,6 +175,7 @@ impl Table {
             written: self.facts.written(&self.outbox, retention),
             passed: passed.condition,
             quarantined: format!("{quarantined} or {}", retention.unchecked.has_id(&self.outbox)),
+            unsent: self.unsent.clone(),
         };
         Ok((conditions, passed.held_by))
     }
@@ -163,10 +198,14 @@ async fn prune_table(
     };
     let mut pruned = Pruned { table: table.to_string(), ..Pruned::default() };
     if !dry_run {
+        if target.archive.is_some() {
+            payloads::record(admin, target.slot(), &[table.to_string()], target.archive.as_ref()).await?;
+        }
         admin.set("prepare to prune", SETTINGS).await?;
         if facts.daily_partitions {
             create_partitions(admin).await?;
-            (pruned.partitions, pruned.rows) = drop_partitions(admin, target, retention).await?;
+            let retention = described.keeping_unsent_partitions(admin, retention).await?;
+            (pruned.partitions, pruned.rows) = drop_partitions(admin, target, &retention).await?;
         }
     }
     let (conditions, held_by) = described.conditions(admin, retention, limits).await?;
@@ -177,6 +216,7 @@ async fn prune_table(
         let Some((totals, batches)) = found.split_first() else { break };
         let count = |column| totals.get::<_, Option<i64>>(column).unwrap_or(0).cast_unsigned();
         [pruned.waiting, pruned.quarantined, pruned.recent] = ["waiting", "quarantined", "recent"].map(count);
+        [pruned.filtered, pruned.undecided] = ["filtered", "undecided"].map(count);
         if dry_run {
             pruned.rows = count("deletable");
         }
@@ -205,6 +245,9 @@ async fn prune_table(
     if pruned.waiting > 0 {
         pruned.held_by = held_by;
     }
+    let problems = described.unsent.problems(pruned.filtered, pruned.undecided, facts.daily_partitions);
+    pruned.needs_decision = !problems.is_empty();
+    pruned.held_by.extend(problems);
     Ok(pruned)
 }
 
@@ -237,7 +280,7 @@ pub(super) fn with_grants(error: Error, table: &TableName, archive: Option<&Tabl
     let tables = [Some(table), archive].into_iter().flatten().flat_map(|name| [&*name.schema, &*name.table]);
     let objects: Vec<&str> = tables.chain(functions).chain(["quarantine"]).collect();
     error.if_denied_on(&objects, |problem| {
-        problem.why = format!("role {role} may not prune the outbox; locking rows requires the UPDATE privilege");
+        problem.why = format!("role {role} may not prune the outbox; that requires DELETE, and UPDATE for locking the rows");
         problem.cure = vec![
             format!("grant usage on schema {}, postrider to {role}", quoted(&table.schema)),
             format!("grant select, update, delete on {table} to {role}"),

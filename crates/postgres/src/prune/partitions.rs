@@ -16,6 +16,9 @@ const DROP_PARTITION: &str = "
 select dropped, events from postrider.drop_outbox_partition(
   greatest($1::interval, now() - (timestamptz 'epoch' + nullif($3, '')::bigint * interval '1 microsecond')), $2)";
 
+/// Makes the function pass over the partitions with the OIDs $1. That of release 0.14.0 ignores the setting.
+const KEEP: &str = "select set_config('postrider.kept_partitions', $1, true)";
+
 /// Returns a row if one of the relations with the OIDs $1 no longer exists.
 const IS_GONE: &str = "select from unnest($1::oid[]) kept (relation) where not exists (select from pg_class where oid = relation)";
 
@@ -92,7 +95,7 @@ pub(super) async fn drop_partitions(
     }
 }
 
-/// Drops the next partition, but undoes that if it is among `unchecked`. With `is_archived`, an earlier run must also have
+/// Drops the next partition that is not among `unchecked`. With `is_archived`, an earlier run must also have
 /// moved all its rows to the archive.
 async fn drop_unless_needed(
     admin: &Admin,
@@ -103,6 +106,7 @@ async fn drop_unless_needed(
     admin.begin(DROP).await?;
     let attempt = async {
         let (typed, unchecked) = (text_parameters(parameters), format!("{{{}}}", comma_list(unchecked)));
+        admin.query(DROP, Operation::Relay, KEEP, &[&unchecked]).await?;
         let mut found =
             admin.query_within(DROP, Operation::Relay, STATEMENT_LIMIT, DROP_PARTITION, &typed).await?;
         let is_needed = admin.exists(DROP, Operation::Relay, IS_GONE, &[&unchecked]).await?;

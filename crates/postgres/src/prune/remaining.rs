@@ -13,7 +13,7 @@ use crate::sql::state::RowState::Scheduled;
 use crate::sql::target::RelayTarget;
 
 /// Returns how long ago the earliest of the remaining rows may have been sent. A timer that the relay still stores does not
-/// count. Call this after [`super::outbox_prune`], with the same arguments.
+/// count, nor does a filtered row. Call this after [`super::outbox_prune`], with the same arguments.
 pub async fn age_of_oldest_row(
     admin: &Admin,
     target: &RelayTarget,
@@ -24,7 +24,7 @@ pub async fn age_of_oldest_row(
     let mut seconds = 0;
     for name in target.tables() {
         let table = Table::read(admin, target, name, retention).await?;
-        let Table { outbox, facts, .. } = &table;
+        let Table { outbox, facts, unsent, .. } = &table;
         // A smaller number is not a time in this century.
         let inserted = outbox
             .inserted_us()
@@ -33,7 +33,7 @@ pub async fn age_of_oldest_row(
         let written =
             comma_list([inserted, event, Some("null::timestamptz".to_owned())].into_iter().flatten());
         let committed = if facts.tracks_commits { "pg_xact_commit_timestamp(o.xmin)" } else { "null" };
-        let mut terms = vec!["true".to_owned()];
+        let mut terms = vec![format!("not {}", unsent.filtered)];
         if let Some((due, id)) = outbox.due_time().zip(outbox.id_text()) {
             terms.push(format!(
                 "case when {due} > now() then not exists (

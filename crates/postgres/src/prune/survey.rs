@@ -72,7 +72,9 @@ impl Survey {
 
     async fn add(&mut self, admin: &Admin, table: &Table, conditions: &Conditions) -> Result<(), Error> {
         let Table { outbox, facts, time_us, .. } = table;
-        let Conditions { old, written, passed, quarantined } = conditions;
+        let Conditions { old, written, passed, quarantined, unsent } = conditions;
+        // No consumer is owed an unsent row, so it must not count as undelivered.
+        let is_eligible = format!("({written} and not {})", unsent.condition());
         let old_rows = format!("from {} o where {}", outbox.from(), facts.searchable(old));
         if let Some(id) = outbox.id_text() {
             source::create_helper_functions(admin, "prune the outbox", &id).await?;
@@ -88,11 +90,11 @@ impl Survey {
         }
         let is_delivered = format!("{passed} and not {}", self.unchecked.has_id(outbox));
         let statement = format!(
-            "select relation, count(*) filter (where written and delivered) as rows,
-               min(time_us) filter (where written and delivered) as earliest_us,
-               min(time_us) filter (where written and not delivered) as undelivered_us,
-               bool_and(written and delivered) as is_whole
-             from (select o.tableoid as relation, {time_us} as time_us, {written} as written, {is_delivered} as delivered
+            "select relation, count(*) filter (where eligible and delivered) as rows,
+               min(time_us) filter (where eligible and delivered) as earliest_us,
+               min(time_us) filter (where eligible and not delivered) as undelivered_us,
+               bool_and(eligible and delivered) as is_whole
+             from (select o.tableoid as relation, {time_us} as time_us, {is_eligible} as eligible, {is_delivered} as delivered
                    {old_rows} offset 0) o
              group by 1"
         );
@@ -107,7 +109,7 @@ impl Survey {
                 self.unchecked.partitions.push(row.get("relation"));
             }
         }
-        let condition = format!("{} and ({written} and {is_delivered}) is true", facts.searchable(old));
+        let condition = format!("{} and ({is_eligible} and {is_delivered}) is true", facts.searchable(old));
         self.tables.push(Deletable { table: outbox.oid, condition, time_us: time_us.clone() });
         Ok(())
     }

@@ -1,4 +1,5 @@
-//! Installs the guard of each outbox table: two triggers that keep a transaction from changing an event that it has inserted.
+//! Installs the guard of each outbox table: two triggers that keep a transaction from changing an event that it has inserted,
+//! or a scheduled one that is not due yet.
 //!
 //! Their functions are in `sql/schema.sql`. Each relay has its own triggers, because its mapping decides which columns matter.
 
@@ -28,7 +29,7 @@ const NAME_BYTES_MAX: usize = 63;
 enum State {
     NoTable,
     Missing,
-    /// It lacks a mapped column, or exempts rows by a filter that is no longer configured.
+    /// It lacks a mapped column or the due time, or exempts rows by a filter that is no longer configured.
     Incomplete,
     /// It differs from the configuration in another way, and misses no change.
     Outdated,
@@ -50,8 +51,42 @@ fn trigger_names(slot: &str) -> [String; 2] {
     ["guard", "note"].map(|kind| format!("postrider_{kind}_{slot}").chars().take(NAME_BYTES_MAX).collect())
 }
 
-/// The arguments of the trigger on UPDATE. They are the columns that decide whether, when and as what a row is sent, and then
-/// any filters as a JSON object. The columns that marking writes are not part of an event.
+/// The argument that says where a row has its due time, if the tables can have one.
+fn due_argument(target: &RelayTarget) -> Option<String> {
+    let has_standard_table = target.tables().contains(&TableName::default_outbox());
+    let sources: BTreeSet<_> = target.due.split('|').chain(has_standard_table.then_some("due_at")).collect();
+    let paths: Vec<Vec<_>> = sources
+        .into_iter()
+        .filter(|source| !source.is_empty())
+        .map(|source| source.split("->").map(|step| step.strip_prefix('>').unwrap_or(step)).collect())
+        .collect();
+    let time = Some(&*target.mapping.occurred_at.column)
+        .filter(|column| !column.is_empty() && !column.contains("::"));
+    // With marking, the condition of the trigger is another one, and only its arguments are compared.
+    let due = serde_json::json!({"paths": paths, "time": time, "marks": target.marking.is_some()});
+    (!paths.is_empty()).then(|| serde_json::json!({"due": due}).to_string())
+}
+
+/// The condition of the trigger on UPDATE. It cannot test the due column, whose type could then no longer be altered.
+fn condition(target: &RelayTarget) -> String {
+    const MAY_BE_NEW: &str =
+        "pg_catalog.current_setting('postrider.has_event', true) = 'on' and pg_catalog.age(old.xmin) <= 0";
+    const GUARDS_TIMERS: &str =
+        "pg_catalog.current_setting('postrider.correct_timers', true) is distinct from 'on'";
+    match (due_argument(target), &target.marking) {
+        (None, _) => MAY_BE_NEW.to_owned(),
+        (Some(_), None) => format!("{MAY_BE_NEW} or {GUARDS_TIMERS}"),
+        (Some(_), Some(_)) => {
+            format!(
+                "{MAY_BE_NEW} or {GUARDS_TIMERS} and postrider.has_taken_over({})",
+                literal(target.slot())
+            )
+        }
+    }
+}
+
+/// The arguments of the trigger on UPDATE. They are the [`due_argument`], the columns that decide whether, when and as what a row
+/// is sent, and any filters as a JSON object. The columns that marking writes are not part of an event.
 fn arguments(target: &RelayTarget) -> Vec<String> {
     let mut filters = BTreeMap::<_, BTreeSet<_>>::new();
     // A row that was marked in the inserting transaction is still sent.
@@ -64,7 +99,8 @@ fn arguments(target: &RelayTarget) -> Vec<String> {
     let all = target.mapped_columns.iter().chain(&target.columns).map(String::as_str);
     let all = all.chain(target.tables().contains(&TableName::default_outbox()).then_some("due_at"));
     let is_guarded = |name: &&str| !name.is_empty() && target.marked_columns().all(|marked| marked != *name);
-    all.filter(is_guarded).collect::<BTreeSet<_>>().into_iter().map(str::to_owned).chain(filters).collect()
+    let columns = all.filter(is_guarded).collect::<BTreeSet<_>>().into_iter().map(str::to_owned);
+    due_argument(target).into_iter().chain(columns).chain(filters).collect()
 }
 
 async fn describe(
@@ -108,7 +144,7 @@ async fn describe(
 }
 
 impl Guard {
-    fn step(&self, slot: &str, columns: &[String]) -> Planned {
+    fn step(&self, slot: &str, condition: &str, columns: &[String]) -> Planned {
         let (table, [on_update, on_insert]) = (&self.table, trigger_names(slot));
         let (object, sql) = if self.state == State::Unneeded {
             let drop = |name: &str| format!("drop trigger if exists {name} on {table}");
@@ -123,7 +159,7 @@ impl Guard {
                 "create or replace trigger {on_insert} after insert on {table} for each row
   when (postrider.note_event()) execute function postrider.refuse_changed_event();
 create or replace trigger {on_update} {time} update on {table} for each row
-  when (pg_catalog.current_setting('postrider.has_event', true) = 'on' and pg_catalog.age(old.xmin) <= 0)
+  when ({condition})
   execute function postrider.refuse_changed_event({})",
                 comma_list(columns.iter().map(|column| literal(column)))
             );
@@ -139,7 +175,7 @@ pub async fn plan(admin: &Admin, target: &RelayTarget) -> Result<Vec<Planned>, E
     let columns = arguments(target);
     let mut guards = describe(admin, target.slot(), target.tables(), &columns).await?;
     guards.sort_by_key(|guard| guard.state != State::Unneeded);
-    Ok(guards.iter().map(|guard| guard.step(target.slot(), &columns)).collect())
+    Ok(guards.iter().map(|guard| guard.step(target.slot(), &condition(target), &columns)).collect())
 }
 
 /// Lists the steps that create the guards which now exist and are enabled.
@@ -147,7 +183,7 @@ pub(super) async fn working(admin: &Admin, target: &RelayTarget) -> Result<Vec<P
     let columns = arguments(target);
     let mut guards = describe(admin, target.slot(), target.tables(), &columns).await?;
     guards.retain(|guard| matches!(guard.state, State::Current | State::Outdated | State::Incomplete));
-    Ok(guards.iter().map(|guard| guard.step(target.slot(), &columns)).collect())
+    Ok(guards.iter().map(|guard| guard.step(target.slot(), &condition(target), &columns)).collect())
 }
 
 /// Runs a step of the [`plan`] in a transaction of its own, so that only one table is locked at a time.
@@ -159,7 +195,7 @@ pub async fn install(admin: &Admin, step: &Planned) -> Result<Progress, Error> {
 /// Drops the guards of a retired relay from the tables that the current role owns.
 pub async fn remove(admin: &Admin, slot: &str) -> Result<(), Error> {
     for guard in describe(admin, slot, &[], &[]).await? {
-        install(admin, &guard.step(slot, &[])).await?;
+        install(admin, &guard.step(slot, "", &[])).await?;
     }
     Ok(())
 }
@@ -185,7 +221,7 @@ pub async fn problems(admin: &Admin, target: &RelayTarget) -> Result<Vec<FatalPr
             ),
             _ => return None,
         };
-        let why = "if a transaction changes an event after inserting it, consumers get the old content";
+        let why = "if a transaction changes an event after inserting it, or a scheduled one, consumers get the old content";
         Some(FatalProblem::new(Reason::NoSchema, what, why).fix(fix))
     });
     Ok(problems.collect())

@@ -131,7 +131,7 @@ impl Definition {
         self.body == wanted.body
             && self.is_definer == wanted.is_definer
             && self.settings.is_superset(&wanted.settings)
-            && self.default_calls.is_superset(&wanted.default_calls)
+            && self.default_calls == wanted.default_calls
     }
 
     /// The result of a version function. It is read from the body, because a call would need a privilege.

@@ -70,7 +70,7 @@ pub fn is_active(inspection: &Inspection) -> bool {
     inspection.poller().map_or(inspection.slot_holder().is_some(), |poller| poller.leased)
 }
 
-/// Removes a relay for which [`is_unused`] is true, with its pending events.
+/// Removes a relay that is not running, with its pending events.
 pub async fn remove_unused(
     admin: &Admin,
     target: &RelayTarget,

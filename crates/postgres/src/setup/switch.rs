@@ -23,6 +23,7 @@ use crate::connect::sqlstate::Operation;
 use crate::error::{Error, FatalProblem, Reason};
 use crate::preflight::checks::{INIT_WAL, add_table};
 use crate::preflight::coverage::Mode;
+use crate::preflight::identity::Identity;
 use crate::preflight::inspect::Inspection;
 use crate::preflight::lost_discards::execute_lost_discards;
 use crate::preflight::source_kind::Source;
@@ -192,6 +193,7 @@ struct SavedHistory {
     skipped: Option<String>,
     /// Whether the relay has run. If it has not, `init --existing publish` may discard its pending events.
     has_run: bool,
+    identity: Identity,
 }
 
 impl SavedHistory {
@@ -199,10 +201,12 @@ impl SavedHistory {
         let rows =
             admin.query(SWITCH, Operation::Relay, include_str!("switch/read_skipped.sql"), &[slot]).await?;
         let skipped = rows.first().and_then(|row| row.get("skipped"));
-        Ok(Self { skipped, has_run: has_run(admin, slot, source).await? })
+        let identity = Identity::read(admin, slot).await?;
+        Ok(Self { skipped, identity, has_run: has_run(admin, slot, source).await? })
     }
 
     async fn write(&self, admin: &Admin, slot: &str) -> Result<(), Error> {
+        self.identity.restore(admin, slot).await?;
         let statement = include_str!("switch/write_history.sql");
         let parameters: [Parameter<'_>; 3] =
             [(&slot, Type::TEXT), (&self.skipped, Type::TEXT), (&self.has_run, Type::BOOL)];

@@ -39,6 +39,6 @@ pub(crate) mod slot_stream;
 mod status;
 pub(crate) mod streamed;
 pub(crate) mod unsendable;
-mod visibility;
+pub(crate) mod visibility;
 pub(crate) mod walsender;
 pub(crate) mod watchdog;

@@ -31,6 +31,8 @@ pub struct RelayTarget {
     pub filters: Vec<(String, String)>,
     /// The setting that says that a framework owns the tables, such as `outbox.preset = cap`.
     pub layout: Option<String>,
+    /// The filter of that framework's preset. The framework changes this column when it has finished a row.
+    pub framework_filter: Option<(String, String)>,
     /// The `message.id` templates: that of the default message, then one per extra route.
     pub message_ids: Vec<Template>,
     /// Set if consumers need UUIDs as message ids.
@@ -150,6 +152,7 @@ impl RelayTarget {
             uuids: None,
             reads_messages: false,
             layout: None,
+            framework_filter: None,
             filters: Vec::new(),
             payload: String::new(),
             mapping: Columns::default(),

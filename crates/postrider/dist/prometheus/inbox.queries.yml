@@ -1,5 +1,5 @@
 # Inbox metrics for postgres_exporter (--extend.query-path) on the consumer's database.
-# docs/monitoring.md lists the grants that its role needs.
+# A described consumer needs no exporter. docs/monitoring.md lists the grants that its role needs.
 
 postrider_inbox_open:
   query: |
@@ -79,10 +79,13 @@ postrider_inbox_deferred_oldest:
 # A transaction holds this lock from its claim until it ends.
 postrider_inbox_longest:
   query: |
-    select greatest(extract(epoch from now() - min(a.xact_start)), 0)::float8 as attempt_seconds
+    select current_database()::text as inbox, greatest(extract(epoch from now() - min(a.xact_start)), 0)::float8 as attempt_seconds
       from pg_locks l join pg_stat_activity a using (pid)
      where l.relation = to_regclass('postrider.inbox') and l.mode = 'RowExclusiveLock' and a.datname = current_database()
   metrics:
+    - inbox:
+        usage: LABEL
+        description: The database's name.
     - attempt_seconds:
         usage: GAUGE
         description: The age of the oldest open transaction of any handler in the database.

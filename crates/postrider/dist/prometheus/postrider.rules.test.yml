@@ -414,7 +414,7 @@ tests:
           - exp_labels: {severity: warning, consumer: many}
             exp_annotations:
               summary: "many has stopped 2 messages"
-              description: "They are not retried, and later messages of their aggregates wait behind them. Run postrider inbox list."
+              description: "They are not retried, and later messages of their aggregates wait behind them. Run postrider inbox list --consumer many."
               runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postriderinboxstopped
       - alertname: PostriderInboxNearlyFull
         eval_time: 20m
@@ -422,12 +422,12 @@ tests:
           - exp_labels: {severity: warning, consumer: many}
             exp_annotations:
               summary: "many has used 60% of its limit for deferred messages"
-              description: "At the limit it stops consuming, for all aggregates. Run postrider inbox list to see why messages fail."
+              description: "At the limit it stops consuming, for all aggregates. Run postrider inbox list --consumer many to see why messages fail."
               runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postriderinboxnearlyfull
           - exp_labels: {severity: warning, consumer: large}
             exp_annotations:
               summary: "large has used 75% of its limit for deferred messages"
-              description: "At the limit it stops consuming, for all aggregates. Run postrider inbox list to see why messages fail."
+              description: "At the limit it stops consuming, for all aggregates. Run postrider inbox list --consumer large to see why messages fail."
               runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postriderinboxnearlyfull
       - alertname: PostriderInboxOverdue
         eval_time: 20m
@@ -435,7 +435,7 @@ tests:
           - exp_labels: {severity: warning, consumer: large}
             exp_annotations:
               summary: "A deferred message of large has waited for 20m 0s"
-              description: "Its retries fail or hang, it is stopped, or no process runs the retries of its queue. Run postrider inbox list."
+              description: "Its retries fail or hang, it is stopped, or no process runs the retries of its queue. Run postrider inbox list --consumer large."
               runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postriderinboxoverdue
 
   - name: a message keeps failing on schedule, and a first attempt hangs
@@ -454,7 +454,7 @@ tests:
           - exp_labels: {severity: warning, consumer: failing}
             exp_annotations:
               summary: "A deferred message of failing has waited for 16m 0s"
-              description: "Its retries fail or hang, it is stopped, or no process runs the retries of its queue. Run postrider inbox list."
+              description: "Its retries fail or hang, it is stopped, or no process runs the retries of its queue. Run postrider inbox list --consumer failing."
               runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postriderinboxoverdue
       - {alertname: PostriderInboxHandlerHangs, eval_time: 14m, exp_alerts: []}
       - alertname: PostriderInboxHandlerHangs
@@ -465,6 +465,114 @@ tests:
               summary: "A handler has been running for 16m 0s in the database of hanging"
               description: "Its message and the later ones of that aggregate wait until it returns. Restart the process, and give the handler's calls a timeout."
               runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postriderinboxhandlerhangs
+
+  - name: relays watch the inboxes, beside each other and beside an exporter
+    interval: 1m
+    input_series:
+      # Two relays describe billing. An exporter still reads the inbox of mail.
+      - {series: 'postrider_inbox_deferred_stopped_messages{job="a", slot="a", consumer="billing", inbox="billing"}', values: "2x30"}
+      - {series: 'postrider_inbox_deferred_stopped_messages{job="b", slot="b", consumer="billing", inbox="billing"}', values: "2x30"}
+      - {series: 'postrider_inbox_deferred_stopped_messages{job="a", slot="a", consumer="mail", inbox="mail"}', values: "2x30"}
+      - {series: 'postrider_inbox_deferred_stopped_messages{job="exporter", consumer="mail"}', values: "2x30"}
+      - {series: 'postrider_inbox_deferred_messages{job="a", slot="a", consumer="billing", inbox="billing"}', values: "600x30"}
+      - {series: 'postrider_inbox_deferred_messages{job="b", slot="b", consumer="billing", inbox="billing"}', values: "600x30"}
+      - {series: 'postrider_inbox_deferred_messages{job="a", slot="a", consumer="mail", inbox="mail"}', values: "600x30"}
+      - {series: 'postrider_inbox_deferred_messages{job="exporter", consumer="mail"}', values: "600x30"}
+      - {series: 'postrider_inbox_deferred_limit_messages{job="a", slot="a", consumer="billing", inbox="billing"}', values: "1000x30"}
+      - {series: 'postrider_inbox_deferred_limit_messages{job="b", slot="b", consumer="billing", inbox="billing"}', values: "1000x30"}
+      - {series: 'postrider_inbox_deferred_limit_messages{job="a", slot="a", consumer="mail", inbox="mail"}', values: "1000x30"}
+      - {series: 'postrider_inbox_deferred_limit_messages{job="exporter", consumer="mail"}', values: "1000x30"}
+      - {series: 'postrider_inbox_deferred_oldest_seconds{job="a", slot="a", consumer="billing", inbox="billing"}', values: "0+60x30"}
+      - {series: 'postrider_inbox_deferred_oldest_seconds{job="b", slot="b", consumer="billing", inbox="billing"}', values: "0+60x30"}
+      - {series: 'postrider_inbox_deferred_oldest_seconds{job="a", slot="a", consumer="mail", inbox="mail"}', values: "0+60x30"}
+      - {series: 'postrider_inbox_deferred_oldest_seconds{job="exporter", consumer="mail"}', values: "0+60x30"}
+      - {series: 'postrider_inbox_longest_attempt_seconds{job="a", slot="a", consumer="billing", inbox="billing"}', values: "0+60x30"}
+      - {series: 'postrider_inbox_longest_attempt_seconds{job="b", slot="b", consumer="billing", inbox="billing"}', values: "0+60x30"}
+      - {series: 'postrider_inbox_longest_attempt_seconds{job="a", slot="a", consumer="mail", inbox="mail"}', values: "0+60x30"}
+      - {series: 'postrider_inbox_longest_attempt_seconds{job="exporter", inbox="mail"}', values: "0+60x30"}
+      - {series: 'postrider_inbox_open_messages{job="a", slot="a", consumer="billing", inbox="billing", status="failed"}', values: "3x30"}
+      - {series: 'postrider_inbox_open_messages{job="b", slot="b", consumer="billing", inbox="billing", status="failed"}', values: "3x30"}
+      - {series: 'postrider_inbox_open_messages{job="a", slot="a", consumer="mail", inbox="mail", status="failed"}', values: "3x30"}
+      - {series: 'postrider_inbox_open_messages{job="exporter", consumer="mail", status="failed"}', values: "3x30"}
+      # This relay has become a standby.
+      - {series: 'postrider_inbox_deferred_stopped_messages{job="c", slot="c", consumer="audit", inbox="audit"}', values: "1x18 stale"}
+      - {series: 'postrider_consumer_inbox_readable{job="a", slot="a", consumer="down"}', values: "1x10 0x20"}
+      - {series: 'postrider_consumer_inbox_readable{job="b", slot="b", consumer="down"}', values: "1x10 0x20"}
+      - {series: 'postrider_consumer_inbox_readable{job="a", slot="a", consumer="restarted"}', values: "1x17 0x2 1x10"}
+    alert_rule_test:
+      - alertname: PostriderInboxStopped
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {severity: warning, consumer: billing, inbox: billing}
+            exp_annotations:
+              summary: "billing has stopped 2 messages"
+              description: "They are not retried, and later messages of their aggregates wait behind them. Run postrider inbox list --consumer billing."
+              runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postriderinboxstopped
+          - exp_labels: {severity: warning, job: exporter, consumer: mail}
+            exp_annotations:
+              summary: "mail has stopped 2 messages"
+              description: "They are not retried, and later messages of their aggregates wait behind them. Run postrider inbox list --consumer mail."
+              runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postriderinboxstopped
+      - alertname: PostriderInboxNearlyFull
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {severity: warning, consumer: billing, inbox: billing}
+            exp_annotations:
+              summary: "billing has used 60% of its limit for deferred messages"
+              description: "At the limit it stops consuming, for all aggregates. Run postrider inbox list --consumer billing to see why messages fail."
+              runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postriderinboxnearlyfull
+          - exp_labels: {severity: warning, job: exporter, consumer: mail}
+            exp_annotations:
+              summary: "mail has used 60% of its limit for deferred messages"
+              description: "At the limit it stops consuming, for all aggregates. Run postrider inbox list --consumer mail to see why messages fail."
+              runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postriderinboxnearlyfull
+      - alertname: PostriderInboxOverdue
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {severity: warning, consumer: billing, inbox: billing}
+            exp_annotations:
+              summary: "A deferred message of billing has waited for 20m 0s"
+              description: "Its retries fail or hang, it is stopped, or no process runs the retries of its queue. Run postrider inbox list --consumer billing."
+              runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postriderinboxoverdue
+          - exp_labels: {severity: warning, job: exporter, consumer: mail}
+            exp_annotations:
+              summary: "A deferred message of mail has waited for 20m 0s"
+              description: "Its retries fail or hang, it is stopped, or no process runs the retries of its queue. Run postrider inbox list --consumer mail."
+              runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postriderinboxoverdue
+      - alertname: PostriderInboxFailed
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {severity: warning, consumer: billing, inbox: billing}
+            exp_annotations:
+              summary: "billing has 3 messages that it could not handle"
+              description: "Their last attempt failed. They are retried if they are still queued. Use postrider parked to inspect the others."
+              runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postriderinboxfailed
+          - exp_labels: {severity: warning, job: exporter, consumer: mail}
+            exp_annotations:
+              summary: "mail has 3 messages that it could not handle"
+              description: "Their last attempt failed. They are retried if they are still queued. Use postrider parked to inspect the others."
+              runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postriderinboxfailed
+      - alertname: PostriderInboxHandlerHangs
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {severity: warning, inbox: billing}
+            exp_annotations:
+              summary: "A handler has been running for 20m 0s in the database billing"
+              description: "Its message and the later ones of that aggregate wait until it returns. Restart the process, and give the handler's calls a timeout."
+              runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postriderinboxhandlerhangs
+          - exp_labels: {severity: warning, job: exporter, inbox: mail}
+            exp_annotations:
+              summary: "A handler has been running for 20m 0s in the database mail"
+              description: "Its message and the later ones of that aggregate wait until it returns. Restart the process, and give the handler's calls a timeout."
+              runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postriderinboxhandlerhangs
+      - alertname: PostriderInboxUnreadable
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {severity: warning, consumer: down}
+            exp_annotations:
+              summary: "The relay cannot read the inbox of down"
+              description: "The consumer may be down, its other inbox alerts are silent, and pruning keeps all rows. The relay's status page or log has the error."
+              runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postriderinboxunreadable
 
   - name: messages wait in a queue that is unread or read too slowly
     interval: 1m

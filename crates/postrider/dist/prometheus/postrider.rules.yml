@@ -390,9 +390,23 @@ groups:
           description: "{{ $value | humanize }} attempts failed in 15 minutes, more than a tenth of what it handled."
           runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postriderinboxretries
 
-      # For consumers in any language. inbox.queries.yml reads the following metrics from the consumer's database.
+      - alert: PostriderInboxUnreadable
+        expr: min by (cluster, namespace, consumer) (postrider_consumer_inbox_readable) == 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The relay cannot read the inbox of {{ $labels.consumer }}"
+          description: "The consumer may be down, its other inbox alerts are silent, and pruning keeps all rows. The relay's status page or log has the error."
+          runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postriderinboxunreadable
+
+      # The following metrics come from the consumer's database. The active relay reads them for a described consumer, and its
+      # series have the label slot. An exporter with inbox.queries.yml reads them for any consumer. If both find the same
+      # problem, only the exporter's alert fires. Relays that describe the same consumer raise one alert together.
       - alert: PostriderInboxFailed
-        expr: max by (cluster, namespace, job, consumer) (postrider_inbox_open_messages{status="failed"}) > 0
+        expr: |
+          max by (cluster, namespace, job, consumer) (postrider_inbox_open_messages{slot="", status="failed"}) > 0
+            or on (cluster, consumer) max by (cluster, namespace, inbox, consumer) (postrider_inbox_open_messages{slot!="", status="failed"}) > 0
         for: 15m
         labels:
           severity: warning
@@ -402,45 +416,59 @@ groups:
           runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postriderinboxfailed
 
       - alert: PostriderInboxStopped
-        expr: max by (cluster, namespace, job, consumer) (postrider_inbox_deferred_stopped_messages) > 0
+        expr: |
+          max by (cluster, namespace, job, consumer) (postrider_inbox_deferred_stopped_messages{slot=""}) > 0
+            or on (cluster, consumer) max by (cluster, namespace, inbox, consumer) (postrider_inbox_deferred_stopped_messages{slot!=""}) > 0
         for: 1m
         labels:
           severity: warning
         annotations:
           summary: "{{ $labels.consumer }} has stopped {{ $value }} messages"
-          description: "They are not retried, and later messages of their aggregates wait behind them. Run postrider inbox list."
+          description: "They are not retried, and later messages of their aggregates wait behind them. Run postrider inbox list --consumer {{ $labels.consumer }}."
           runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postriderinboxstopped
 
       - alert: PostriderInboxNearlyFull
         expr: |
-          max by (cluster, namespace, job, consumer) (postrider_inbox_deferred_messages / postrider_inbox_deferred_limit_messages) > 0.5
-            or max by (cluster, namespace, job, consumer) (postrider_inbox_deferred_bytes / postrider_inbox_deferred_limit_bytes) > 0.5
+          (
+            max by (cluster, namespace, job, consumer) (postrider_inbox_deferred_messages{slot=""} / postrider_inbox_deferred_limit_messages) > 0.5
+              or max by (cluster, namespace, job, consumer) (postrider_inbox_deferred_bytes{slot=""} / postrider_inbox_deferred_limit_bytes) > 0.5
+          ) or on (cluster, consumer) (
+            max by (cluster, namespace, inbox, consumer) (postrider_inbox_deferred_messages{slot!=""} / postrider_inbox_deferred_limit_messages) > 0.5
+              or max by (cluster, namespace, inbox, consumer) (postrider_inbox_deferred_bytes{slot!=""} / postrider_inbox_deferred_limit_bytes) > 0.5
+          )
         for: 1m
         labels:
           severity: warning
         annotations:
           summary: "{{ $labels.consumer }} has used {{ $value | humanizePercentage }} of its limit for deferred messages"
-          description: "At the limit it stops consuming, for all aggregates. Run postrider inbox list to see why messages fail."
+          description: "At the limit it stops consuming, for all aggregates. Run postrider inbox list --consumer {{ $labels.consumer }} to see why messages fail."
           runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postriderinboxnearlyfull
 
       # The second term notices sooner that nothing runs the retries, and also works with the queries of 0.4.0.
       - alert: PostriderInboxOverdue
         expr: |
-          max by (cluster, namespace, job, consumer) (postrider_inbox_deferred_oldest_seconds) > 900
-            or max by (cluster, namespace, job, consumer) (postrider_inbox_deferred_overdue_seconds) > 600
+          (
+            max by (cluster, namespace, job, consumer) (postrider_inbox_deferred_oldest_seconds{slot=""}) > 900
+              or max by (cluster, namespace, job, consumer) (postrider_inbox_deferred_overdue_seconds{slot=""}) > 600
+          ) or on (cluster, consumer) (
+            max by (cluster, namespace, inbox, consumer) (postrider_inbox_deferred_oldest_seconds{slot!=""}) > 900
+              or max by (cluster, namespace, inbox, consumer) (postrider_inbox_deferred_overdue_seconds{slot!=""}) > 600
+          )
         labels:
           severity: warning
         annotations:
           summary: "A deferred message of {{ $labels.consumer }} has waited for {{ $value | humanizeDuration }}"
-          description: "Its retries fail or hang, it is stopped, or no process runs the retries of its queue. Run postrider inbox list."
+          description: "Its retries fail or hang, it is stopped, or no process runs the retries of its queue. Run postrider inbox list --consumer {{ $labels.consumer }}."
           runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postriderinboxoverdue
 
       - alert: PostriderInboxHandlerHangs
-        expr: max by (cluster, namespace, job, instance) (postrider_inbox_longest_attempt_seconds) > 900
+        expr: |
+          max by (cluster, namespace, job, instance, inbox) (postrider_inbox_longest_attempt_seconds{slot=""}) > 900
+            or on (cluster, inbox) max by (cluster, namespace, inbox) (postrider_inbox_longest_attempt_seconds{slot!=""}) > 900
         labels:
           severity: warning
         annotations:
-          summary: "A handler has been running for {{ $value | humanizeDuration }} in the database of {{ $labels.instance }}"
+          summary: "A handler has been running for {{ $value | humanizeDuration }} in the database{{ with $labels.inbox }} {{ . }}{{ end }}{{ with $labels.instance }} of {{ . }}{{ end }}"
           description: "Its message and the later ones of that aggregate wait until it returns. Restart the process, and give the handler's calls a timeout."
           runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postriderinboxhandlerhangs
 

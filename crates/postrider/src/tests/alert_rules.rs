@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-use postrider_service::metrics::METRICS;
+use postrider_service::metrics::{METRICS, consumers};
 
 use super::pages;
 
@@ -63,12 +63,21 @@ fn alerts_use_only_existing_metrics() {
         });
         exported
             || METRICS.iter().any(|metric| metric.name == name)
+            || consumers::names().any(|own| own == name)
             || inbox.contains(&format!("\n| `{name}` |"))
     };
     for name in metrics_in(&read("postrider.rules.yml")) {
         assert!(known(name), "there is no metric {name}");
     }
     assert!(!known("postrider_inbox_open_nothing") && !known("postrider_nothing"));
+}
+
+#[test]
+fn every_metric_of_a_described_consumer_is_documented() {
+    let page = pages::read("monitoring.md");
+    for name in consumers::names() {
+        assert!(page.contains(&format!("`{name}`")), "monitoring.md lacks {name}");
+    }
 }
 
 #[cfg(feature = "all-tests")]

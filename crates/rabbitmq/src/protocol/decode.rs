@@ -23,6 +23,8 @@ pub(crate) enum ServerFrame<'a> {
         mechanisms: String,
         /// The `version` server property, if present.
         version: Option<String>,
+        /// The `cluster_name` server property, or an empty string.
+        cluster_name: String,
     },
     Tune {
         channel_max: u16,
@@ -103,13 +105,17 @@ pub(crate) fn read(
 impl From<AMQPClass> for ServerFrame<'_> {
     fn from(method: AMQPClass) -> Self {
         match method {
-            AMQPClass::Connection(connection::AMQPMethod::Start(start)) => Self::Start {
-                mechanisms: start.mechanisms.to_string(),
-                version: match start.server_properties.inner().get("version") {
-                    Some(AMQPValue::LongString(version)) => Some(version.to_string()),
+            AMQPClass::Connection(connection::AMQPMethod::Start(start)) => {
+                let property = |name: &str| match start.server_properties.inner().get(name) {
+                    Some(AMQPValue::LongString(value)) => Some(value.to_string()),
                     _ => None,
-                },
-            },
+                };
+                Self::Start {
+                    mechanisms: start.mechanisms.to_string(),
+                    version: property("version"),
+                    cluster_name: property("cluster_name").unwrap_or_default(),
+                }
+            }
             AMQPClass::Connection(connection::AMQPMethod::Tune(tune)) => Self::Tune {
                 channel_max: tune.channel_max,
                 frame_max: tune.frame_max,
@@ -317,6 +323,7 @@ mod tests {
             let expected = ServerFrame::Start {
                 mechanisms: "PLAIN AMQPLAIN".into(),
                 version: version.map(str::to_owned),
+                cluster_name: String::new(),
             };
             assert_eq!(read(&frames.bytes, FRAME_MAX), Ok(Some((0, expected, frames.bytes.len()))));
         }

@@ -27,6 +27,7 @@ pub(crate) struct OpenConnection {
     pub(crate) peer: String,
     /// The version that the broker announced.
     pub(crate) version: Option<String>,
+    pub(crate) cluster_name: String,
 }
 
 /// Why an expected reply did not arrive.
@@ -104,6 +105,11 @@ pub async fn release_series(endpoint: &Endpoint, settings: &Settings) -> Result<
     Ok(numbers.next().map(|major| (major, numbers.next().unwrap_or(0))))
 }
 
+/// Connects and returns the name of the broker's cluster. Unless one is configured, it is that of the node which answers.
+pub async fn cluster_name(endpoint: &Endpoint, settings: &Settings) -> Result<String, Outage> {
+    Ok(OpenConnection::probe(endpoint, settings).await?.cluster_name)
+}
+
 /// Connects and returns the negotiated maximum frame size in bytes.
 pub async fn agreed_frame_max(endpoint: &Endpoint, settings: &Settings) -> Result<usize, Outage> {
     Ok(OpenConnection::probe(endpoint, settings).await?.socket.frame_max)
@@ -138,12 +144,14 @@ async fn log_in(
         _ => SASLMechanism::Plain,
     };
     let start = wait_for(&mut socket, |frame| match frame {
-        ServerFrame::Start { mechanisms, version } => {
-            Some((mechanisms.split(' ').any(|offered| offered == mechanism.name()), version.clone()))
-        }
+        ServerFrame::Start { mechanisms, version, cluster_name } => Some((
+            mechanisms.split(' ').any(|offered| offered == mechanism.name()),
+            version.clone(),
+            cluster_name.clone(),
+        )),
         _ => None,
     });
-    let (offered, version) = start.await?;
+    let (offered, version, cluster_name) = start.await?;
     if !offered {
         return Err(HandshakeError::Lost(format!("the broker does not offer the mechanism {mechanism}")));
     }
@@ -176,7 +184,7 @@ async fn log_in(
     let heartbeat = (heartbeat_s > 0).then(|| Duration::from_secs(heartbeat_s.into()));
     let (peer, frame_max) = (endpoint.peer(), socket.frame_max);
     tracing::debug!(channel_max, heartbeat_s, frame_max, "logged in to RabbitMQ at {peer}");
-    Ok(OpenConnection { socket, channel_max, heartbeat, peer, version })
+    Ok(OpenConnection { socket, channel_max, heartbeat, peer, version, cluster_name })
 }
 
 /// Returns the stricter of two limits, where zero means no limit.

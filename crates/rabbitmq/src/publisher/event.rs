@@ -22,6 +22,8 @@ pub enum State {
         limits: BrokerLimits,
         /// The version that the broker announced, such as `3.13.7`.
         version: Option<String>,
+        /// The cluster name that the broker announced.
+        cluster_name: String,
     },
     /// A memory or disk alarm blocks publishing (`connection.blocked`). Windows stay in flight and their
     /// timeouts are paused until [`State::Ready`] or [`State::Down`] follows.

@@ -38,6 +38,7 @@ pub(crate) struct Session<'a> {
     peer: String,
     exchange: &'a str,
     version: Option<String>,
+    cluster_name: String,
     socket: AmqpSocket,
     heartbeat: Option<Duration>,
     read_at: Instant,
@@ -60,7 +61,7 @@ impl<'a> Session<'a> {
         extra_lanes: usize,
         events: &'a UnboundedSender<SessionEvent>,
     ) -> Result<Self, Outage> {
-        let OpenConnection { socket, channel_max, heartbeat, peer, version } = connection;
+        let OpenConnection { socket, channel_max, heartbeat, peer, version, cluster_name } = connection;
         let channels = Channels::new(settings.lanes, channel_max, socket.frame_max, settings.confirm_timeout)
             .with_extra_lanes(extra_lanes);
         let mut ticks = interval(TICK);
@@ -71,6 +72,7 @@ impl<'a> Session<'a> {
             events,
             peer,
             version,
+            cluster_name,
             socket,
             heartbeat,
             exchange: &settings.exchange,
@@ -250,7 +252,11 @@ impl<'a> Session<'a> {
 
     fn report_ready(&self) {
         let frame_max = u32::try_from(self.socket.frame_max).unwrap_or(u32::MAX);
-        self.report_state(State::Ready { limits: BrokerLimits { frame_max }, version: self.version.clone() });
+        self.report_state(State::Ready {
+            limits: BrokerLimits { frame_max },
+            version: self.version.clone(),
+            cluster_name: self.cluster_name.clone(),
+        });
     }
 
     fn report_state(&self, state: State) {

@@ -7,7 +7,7 @@ use tokio::time::Instant;
 /// RabbitMQ reports a quorum queue as empty if its leader does not answer within this time.
 pub(super) const LEADER_TIMEOUT: Duration = Duration::from_millis(250);
 /// Bounds the repetitions on a network where every reply takes longer than that.
-const ATTEMPTS: u32 = 10;
+pub(super) const ATTEMPTS: u32 = 10;
 
 /// Returns the reply to a passive declaration. A slow reply that reports no messages is repeated.
 pub(super) async fn queue_status<E, F>(declare_passively: impl Fn() -> F) -> Result<lapin::Queue, E>

@@ -6,6 +6,7 @@ pub(crate) mod exchange_type;
 pub(crate) mod history;
 pub(crate) mod length;
 mod plan;
+pub(crate) mod refill;
 pub(crate) mod unbind;
 
 use lapin::ExchangeKind;
@@ -22,13 +23,16 @@ use crate::protocol::handshake::major_version;
 use crate::settings::Settings;
 
 use plan::{CONSISTENT_HASH, parking_queue};
-pub use plan::{Partitions, Topology, TopologyObject};
+pub use plan::{OWNER_ARGUMENT, Partitions, Topology, TopologyObject};
 
 /// Disables the delivery limit on RabbitMQ 4.
 const NO_LIMIT: i32 = -1;
 /// RabbitMQ 3 takes -1 literally and drops a message on its first requeue. Omitting the argument would give the
 /// queue a limit of 20 after an upgrade.
 const NO_LIMIT_BEFORE_4: i32 = i32::MAX;
+/// Follows a refusal with the code 403.
+const PERMISSIONS: &str = "; the user needs configure, write and read permission on the queues and exchanges, and write \
+    permission on amq.default. For described consumers, postrider consumers apply --operator USER provides them";
 
 /// An object of the topology and whether it already existed.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -95,7 +99,21 @@ impl Client<'_> {
         self.check_partition_count(topology).await?;
         let mut declarations = Vec::new();
         for object in objects {
-            declarations.push(Declaration { existed: self.check(&object).await?, object });
+            let existed = match &object {
+                TopologyObject::Queue { parking, .. } if topology.owner.is_some() => {
+                    let exists = self.exists(&object).await?;
+                    if let Some(parking) = parking.as_ref().filter(|_| exists)
+                        && !self.has_our_settings(&object).await?
+                    {
+                        // Another tool has declared the queue, and has decided where its rejected messages go.
+                        let unused = TopologyObject::Queue { name: parking.clone(), parking: None };
+                        declarations.retain(|declaration: &Declaration| declaration.object != unused);
+                    }
+                    Some(exists)
+                }
+                _ => self.check(&object).await?,
+            };
+            declarations.push(Declaration { object, existed });
         }
         self.protect_partitions(topology, &mut declarations).await?;
         for Declaration { object, existed } in &declarations {
@@ -224,6 +242,12 @@ impl Client<'_> {
         Ok(Some(exists))
     }
 
+    /// The queue must exist. It may have been declared before the broker was upgraded.
+    async fn has_our_settings(&self, queue: &TopologyObject) -> Result<bool, Outage> {
+        Ok(self.declare(queue, false, self.delivery_limit).await?.is_none()
+            || self.declare(queue, false, NO_LIMIT_BEFORE_4).await?.is_none())
+    }
+
     async fn exists(&self, object: &TopologyObject) -> Result<bool, TopologyError> {
         match self.declare(object, true, self.delivery_limit).await? {
             None => Ok(true),
@@ -253,7 +277,7 @@ impl Client<'_> {
                     let options = QueueDeclareOptions { durable: true, passive, ..Default::default() };
                     channel.queue_declare(short(name), options, arguments).await?;
                 }
-                TopologyObject::Binding { source, destination, to_exchange, key } => {
+                TopologyObject::Binding { source, destination, to_exchange, key, .. } => {
                     let (to, from, key) = (short(destination), short(source), short(key));
                     if *to_exchange {
                         channel
@@ -308,8 +332,7 @@ fn repair_steps(topology: &Topology, missing: &[&TopologyObject], in_use: &str) 
 /// Adds the likely fix to a refusal.
 fn explain(object: &TopologyObject, (code, text): Refusal) -> TopologyError {
     let fix = if code == 403 {
-        "; the user needs configure, write and read permission on the queues and exchanges, and write \
-         permission on amq.default"
+        PERMISSIONS
     } else if text.contains(CONSISTENT_HASH) {
         "; run `rabbitmq-plugins enable rabbitmq_consistent_hash_exchange` on every node"
     } else {

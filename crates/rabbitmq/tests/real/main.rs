@@ -4,5 +4,6 @@ mod faults;
 mod outages;
 mod parking;
 mod quorum_parking;
+mod refill;
 mod results;
 mod support;

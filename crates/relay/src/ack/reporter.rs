@@ -19,9 +19,10 @@ pub struct CheckId(u64);
 /// outcome.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CheckOutcome {
-    /// Slot and publication are the recorded ones, and the publication covers our tables.
+    /// Slot and publication are the recorded ones, and the publication covers our tables. Other sessions can see every
+    /// transaction that was read before the check began.
     Sound,
-    /// The server could not be queried.
+    /// The server could not be queried, or a commit is not visible yet.
     Unreachable,
     /// The server is shutting down.
     ShuttingDown,
@@ -66,6 +67,8 @@ pub(crate) struct AckReporter {
     next_fast_check: Duration,
     checking: Option<Check>,
     last_id: u64,
+    /// A check with this or a later id has yet to succeed.
+    required: Option<u64>,
     /// Completed events are waiting to be reported, so fast checks apply.
     is_behind: bool,
     /// The progress that a successful check has covered.
@@ -94,6 +97,16 @@ impl AckReporter {
         self.next_check = Duration::ZERO;
     }
 
+    /// Asks for a successful check that starts after this call.
+    pub(crate) fn require_check(&mut self) {
+        self.required = Some(self.last_id + 1);
+    }
+
+    /// Whether the last call of [`Self::require_check`] has been satisfied.
+    pub(crate) fn is_checked(&self) -> bool {
+        self.required.is_none()
+    }
+
     /// Counts a keepalive that requested a reply. See [`SHUTDOWN_KEEPALIVES`].
     pub(crate) fn on_reply_request(&mut self, now: Duration) {
         if now >= self.counting_since + Duration::from_secs(1) {
@@ -112,7 +125,10 @@ impl AckReporter {
         self.next_fast_check =
             now + FAST_CHECK_PAUSE.max(now.saturating_sub(check.began) * PAUSE_FACTOR).min(self.interval);
         match outcome {
-            CheckOutcome::Sound => self.verified = self.verified.max(check.progress),
+            CheckOutcome::Sound => {
+                self.verified = self.verified.max(check.progress);
+                self.required.take_if(|required| *required <= id.0);
+            }
             CheckOutcome::Unreachable => {
                 self.next_fast_check = self.next_check;
                 self.disconnect |= self.server_is_shutting_down(now);
@@ -152,7 +168,8 @@ impl AckReporter {
     }
 
     pub(crate) fn deadline(&self) -> Option<Duration> {
-        let next = if self.is_behind { self.next_check.min(self.next_fast_check) } else { self.next_check };
+        let is_urgent = self.is_behind || !self.is_checked();
+        let next = if is_urgent { self.next_check.min(self.next_fast_check) } else { self.next_check };
         self.checking.is_none().then_some(next)
     }
 

@@ -177,7 +177,7 @@ impl WaitingRows {
                 1 => self.next_finish(cx, now, !is_reading),
                 2 if can_publish => self.next_read(now),
                 3 if can_publish => self.next_due_read(now),
-                4 if is_reading => self.next_survey(cx, now),
+                4 if is_reading || self.survey.is_forced => self.next_survey(cx, now),
                 _ => None,
             };
             if next.is_some() {

@@ -6,6 +6,7 @@
 use std::sync::Arc;
 
 use parking_lot::Mutex;
+use postrider_lookup::watch::{Inbox, Reading, Watched};
 use postrider_postgres::marking::Unmarked;
 use tokio::sync::watch;
 
@@ -52,10 +53,26 @@ fn anonymous_health(Health { ready, detail, relay, slot }: Health) -> Health {
     Health { ready, detail, relay, slot }
 }
 
-fn anonymous_peers(Peers { postgres, rabbitmq, quarantine, quarantine_examples, unmarked }: Peers) -> Peers {
+fn anonymous_peers(
+    Peers { postgres, rabbitmq, quarantine, quarantine_examples, unmarked, consumers, is_pruning_stopped }: Peers,
+) -> Peers {
     let quarantine_examples = quarantine_examples.into_iter().map(anonymous_event).collect();
     let unmarked = unmarked.map(|Unmarked { rows, error }| Unmarked { rows, error: error.map(|_| hidden()) });
-    Peers { postgres, rabbitmq, quarantine, quarantine_examples, unmarked }
+    let consumers = consumers.map(|Reading { read_at, list }| Reading {
+        read_at,
+        list: list.into_iter().map(anonymous_consumer).collect(),
+    });
+    Peers { postgres, rabbitmq, quarantine, quarantine_examples, unmarked, consumers, is_pruning_stopped }
+}
+
+fn anonymous_consumer(
+    Watched { name, inbox, queue, holds_pruning, hold, problems, next }: Watched,
+) -> Watched {
+    let inbox = match inbox {
+        Inbox::Unreadable { .. } => Inbox::Unreadable { error: hidden() },
+        known @ (Inbox::None | Inbox::Readable(_)) => known,
+    };
+    Watched { name, inbox, queue, holds_pruning, hold, problems, next }
 }
 
 fn anonymous_aggregate(aggregate: LimitingAggregate) -> LimitingAggregate {

@@ -4,9 +4,10 @@
 //! masked configuration.
 
 mod charts;
+mod consumers;
 mod headline;
 mod icons;
-mod labels;
+pub(super) mod labels;
 mod markup;
 mod sections;
 #[cfg(test)]
@@ -39,6 +40,7 @@ pub(crate) struct Page {
     slot: String,
     /// The effective configuration, masked.
     configuration: String,
+    has_consumers: bool,
     recent: Recent,
     /// The Content-Security-Policy, which allows only our inline style and script, identified by their
     /// hashes.
@@ -55,7 +57,8 @@ impl Page {
             hash(SCRIPT)
         );
         let slot = loaded.config.postgres.slot.clone();
-        Self { slot, configuration: config::effective(loaded), recent, policy }
+        let has_consumers = !loaded.config.consumers.is_empty();
+        Self { slot, configuration: config::effective(loaded), has_consumers, recent, policy }
     }
 
     /// The page with its security headers. If `is_anonymous`, it leaves out the log lines, which can name aggregates.
@@ -87,6 +90,9 @@ impl Page {
         figures(&mut page, health_state);
         charts::charts(&mut page, &health_state.history(), health_state.uptime());
         limiting_aggregate(&mut page, health_state);
+        if self.has_consumers {
+            consumers::consumers(&mut page, health_state, &self.slot);
+        }
         page.tag("<div class=\"columns\"><div>");
         retries(&mut page, health_state);
         quarantine(&mut page, health_state, &self.slot);

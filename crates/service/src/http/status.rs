@@ -1,6 +1,7 @@
 //! The JSON document served at `/status` and read by `postrider status`.
 
 use postrider_lookup::running_relay::Unacknowledged;
+use postrider_lookup::watch::Reading;
 use std::collections::BTreeMap;
 
 use postrider_postgres::marking::Unmarked;
@@ -56,6 +57,11 @@ pub struct Status {
     pub scheduled: Option<Scheduled>,
     /// Null unless the relay is active and marks rows.
     pub unmarked: Option<Unmarked>,
+    /// Null unless the relay is active and has read its described consumers.
+    pub consumers: Option<Reading>,
+    /// Whether the relay is active, and its last attempt to prune failed or was held back.
+    #[serde(default)]
+    pub pruning_stopped: bool,
     pub(crate) lsn: Positions,
     pub(crate) slot_bytes: Distances,
     /// Seconds that the oldest event has waited, in the relay or before it. It is 0 if the relay has caught up, and null while
@@ -206,6 +212,8 @@ impl Status {
             spilled: waiting.map(|waiting| waiting.spilled),
             scheduled: waiting.map(|waiting| waiting.scheduled),
             unmarked: peers.unmarked,
+            consumers: peers.consumers,
+            pruning_stopped: peers.is_pruning_stopped,
             lsn: Positions {
                 reached: relay.and_then(|relay| relay.reached).map(|watermark| text(watermark.lsn())),
                 reported: relay.and_then(|relay| relay.reported).map(|watermark| text(watermark.lsn())),

@@ -5,6 +5,7 @@
 
 mod acknowledge;
 mod broker_probe;
+mod broker_record;
 mod handover;
 mod readiness;
 mod session;
@@ -195,7 +196,7 @@ impl<S: EventSource> MainLoop<S> {
             // The source comes after the other inputs because under load it is always ready.
             biased;
             name = signals.next() => self.on_signal(name),
-            event = self.publisher.next() => self.on_broker_event(event),
+            event = self.publisher.next() => self.on_broker_event(event)?,
             event = self.session.next() => match event {
                 SessionEvent::ReceiptsWritten(keys) => self.relay.set_key_columns(keys),
                 SessionEvent::TaskFinished(id, result) => self.on_task_result(id, result)?,
@@ -247,7 +248,10 @@ impl<S: EventSource> MainLoop<S> {
     fn on_source_event(&mut self, event: SourceEvent) -> Result<(), Box<FatalProblem>> {
         match event {
             SourceEvent::Frame(frame) => self.ingest(frame),
-            SourceEvent::Connected(session) => self.start_session(*session),
+            SourceEvent::Connected(session) => {
+                self.start_session(*session);
+                self.check_broker()?;
+            }
             SourceEvent::Checked(id, checked, inspection) => {
                 if let Some(inspection) = inspection {
                     self.last_known.slot = Some(SlotFigures::of(&inspection));
@@ -364,7 +368,7 @@ impl<S: EventSource> MainLoop<S> {
         Ok(())
     }
 
-    fn on_broker_event(&mut self, event: Event) {
+    fn on_broker_event(&mut self, event: Event) -> Result<(), Box<FatalProblem>> {
         match event {
             Event::Answer(result) => {
                 // A reader of `/events` may have connected while the loop was waiting.
@@ -376,7 +380,7 @@ impl<S: EventSource> MainLoop<S> {
             }
             Event::State(state) => {
                 match &state {
-                    State::Ready { limits, version } => {
+                    State::Ready { limits, version, .. } => {
                         self.health_state.update_peers(|peers| peers.rabbitmq.clone_from(version));
                         info!(frame_max = limits.frame_max, "connected to RabbitMQ, publishing");
                     }
@@ -393,8 +397,10 @@ impl<S: EventSource> MainLoop<S> {
                 }
                 self.relay.on_broker_state(self.now(), state.broker());
                 self.broker = Some(state);
+                self.check_broker()?;
             }
         }
+        Ok(())
     }
 
     fn start_draining(&mut self) {
@@ -461,5 +467,17 @@ impl<S: EventSource> MainLoop<S> {
     fn now(&self) -> Now {
         let unix = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         Now { mono: self.started.elapsed(), unix_us: i64::try_from(unix.as_micros()).unwrap_or(i64::MAX) }
+    }
+
+    /// Call this whenever a session or a connection to the broker begins, before the state machine's outputs are executed.
+    fn check_broker(&mut self) -> Result<(), Box<FatalProblem>> {
+        let (SessionState::Open(session), Some(State::Ready { cluster_name, .. })) =
+            (&mut self.session, &self.broker)
+        else {
+            return Ok(());
+        };
+        // A command may reach the broker by an address such as localhost, which means another broker elsewhere.
+        let admin = self.source.connection().filter(|_| S::HANDS_OVER);
+        session.broker_record.check(self.settings.target.slot(), cluster_name, admin)
     }
 }

@@ -1,10 +1,11 @@
 //! Background work that only the active relay does: pruning the outbox, marking the published rows, counting
-//! the quarantine, and looking after scheduled events.
+//! the quarantine, watching the consumers, and looking after scheduled events.
 //!
 //! Each task has its own connection and is cancelled when the session ends. Its failures do not affect delivery.
 
 mod clock;
 mod consumer_holds;
+mod consumer_watch;
 mod drop_watch;
 mod filter_watch;
 mod monitor;
@@ -19,7 +20,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::{LocalBoxFuture, join, join5};
+use futures_util::future::{LocalBoxFuture, join3, join5};
 use postrider_config::Config;
 use postrider_postgres::{RelayTarget, Server};
 use tokio::sync::watch;
@@ -109,7 +110,11 @@ impl Maintenance {
         let (context, marker) = (Rc::clone(&self.context), Rc::clone(&self.marker));
         let server = session_server.clone();
         let running = Box::pin(async move {
-            let prune = join(outbox_pruner::run(&context, &server), consumer_holds::run(&context, &server));
+            let prune = join3(
+                outbox_pruner::run(&context, &server),
+                consumer_holds::run(&context, &server),
+                consumer_watch::run(&context, &server),
+            );
             let mark = marker.run(&server);
             let count = quarantine_counts::run(&context, &server);
             Box::pin(join5(prune, mark, count, scheduling::run(&context, &server), clock::run(&server)))
@@ -122,6 +127,9 @@ impl Maintenance {
     pub(super) fn withdraw_counts(&self) {
         self.context.quarantine_total.send_replace(None);
         self.marker.report(None);
+        self.context
+            .health_state
+            .update_peers(|peers| (peers.consumers, peers.is_pruning_stopped) = (None, false));
         self.context.metrics.set_consumers_holding(0);
         self.context.metrics.set_pruning_stopped(false);
     }

@@ -11,6 +11,7 @@ pub mod replication;
 
 use std::time::{Duration, Instant};
 
+use postrider_postgres::preflight::identity::{Broker, Identity};
 use postrider_postgres::preflight::tables;
 use postrider_postgres::setup::own_poller;
 use postrider_postgres::source::watch::Watch;
@@ -131,6 +132,10 @@ pub struct Session {
     /// Reaches the session's server and no other.
     pub(crate) server: Server,
     pub(crate) id_scope: IdScope,
+    /// What the database belongs to.
+    pub(crate) identity: Identity,
+    /// What is known about the configured broker.
+    pub(crate) broker: Broker,
     /// Tells a command whether the session's positions are those of its own database.
     pub(crate) source_identity: String,
     /// The outbox tables by OID, so that their rows are recognized under any name.

@@ -18,6 +18,8 @@ const PASSWORD: &str = "model-secret";
 pub(super) const ADMIN: &str = "shop_admin";
 pub(super) const RELAY: &str = "postrider_relay";
 pub(super) const OPERATOR: &str = "postrider_operator";
+/// This login has only what `consumers apply --operator` grants.
+pub(super) const ON_CALL: &str = "shop_on_call";
 pub(super) const WRITER: &str = "postrider_writer";
 
 /// The cluster that has the database, and a spare one once a restore has needed it.
@@ -89,7 +91,7 @@ async fn start_cluster() -> Result<Postgres> {
     let options = PostgresOptions { fsync: false, settings, ..PostgresOptions::for_source(Source::Wal) };
     let server = Postgres::start(options).await?;
     let (sql, password) = (server.connect("postgres").await?, fast_password(PASSWORD));
-    for role in [ADMIN, RELAY, OPERATOR, WRITER] {
+    for role in [ADMIN, RELAY, OPERATOR, ON_CALL, WRITER] {
         sql.batch_execute(&format!("create role {role} login password '{password}'")).await?;
     }
     sql.batch_execute(&format!("alter role {ADMIN} superuser")).await?;
@@ -165,6 +167,17 @@ impl Outbox {
 
     pub(super) fn delete(self, ids: &[String]) -> String {
         format!("delete from {} where {} in ('{}')", self.table, self.id, ids.join("', '"))
+    }
+
+    /// Postpones those of the rows that are not about to be due.
+    pub(super) fn postpone(self, ids: &[String]) -> String {
+        let due = if self.is_own { "due" } else { "due_at" };
+        format!(
+            "update {} set {due} = {due} + interval '1 day' where {} in ('{}') and {due} > now() + interval '1 second'",
+            self.table,
+            self.id,
+            ids.join("', '")
+        )
     }
 
     /// Removes a malformed header, and makes a filtered row match `outbox.only` and a failed one unsent.

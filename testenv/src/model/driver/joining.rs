@@ -1,4 +1,8 @@
-//! Runs a [`Joining`], and compares the queues of the new consumer and of an older one with the outbox.
+//! Runs a [`Joining`], and compares the queues of the new consumer and of an older one with the outbox. The [`operator`] then
+//! edits the sections.
+
+mod operator;
+mod services;
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,6 +21,8 @@ use crate::model::step::{RelayName, Setup};
 use crate::process::{Account, WorkDir, seed};
 use crate::relay::{Program, Relay};
 use crate::{Sql, eventually};
+
+const FILE: &str = "postrider.toml";
 
 /// The events before the start. Every tenth is a customer's, for which the new consumer is not bound.
 const HISTORY: &str = "
@@ -51,6 +57,10 @@ struct Event {
     due: Option<SystemTime>,
 }
 
+fn older_section(name: &str) -> String {
+    format!("[[consumer]]\nname = '{name}'\nbind = ['#']\ninbox = false\n")
+}
+
 pub(in crate::model) struct JoiningDriver<'a> {
     clusters: &'a Clusters,
     amqp_url: &'a str,
@@ -61,7 +71,7 @@ pub(in crate::model) struct JoiningDriver<'a> {
     new: String,
     admin: Sql,
     patience: Duration,
-    _folder: WorkDir,
+    folder: WorkDir,
 }
 
 impl<'a> JoiningDriver<'a> {
@@ -79,19 +89,18 @@ impl<'a> JoiningDriver<'a> {
         let folder = WorkDir::create("joining", Account::current())?;
         let partitions = if joining.has_partitions { "partitions = 2" } else { "" };
         let sections = format!(
-            "[[consumer]]\nname = '{old}'\nbind = ['#']\ninbox = false\n
-             [[consumer]]\nname = '{new}'\nbind = ['order.*']\ninbox = false\nhistory = true\n{partitions}"
+            "{}[[consumer]]\nname = '{new}'\nbind = ['order.*']\ninbox = false\nhistory = true\n{partitions}",
+            older_section(&old)
         );
-        folder.write("postrider.toml", &sections)?;
+        folder.write(FILE, &sections)?;
         let program = configure(Program::new(binary), &Setup::default(), RelayName::First)
             .argument("--config")
-            .argument(folder.folder().join("postrider.toml"))
+            .argument(folder.folder().join(FILE))
             .set("rabbitmq.routing_key", "{aggregate_type}.{event_type}")
             .set("rabbitmq.url", amqp_url)
             .set("rabbitmq.exchange", exchange);
         let admin = clusters.connect(ADMIN).await?;
-        let driver =
-            Self { clusters, amqp_url, joining, program, old, new, admin, patience, _folder: folder };
+        let driver = Self { clusters, amqp_url, joining, program, old, new, admin, patience, folder };
         driver.program(ADMIN).expect(&["init", "--roles", "--source", &joining.source.to_string()]).await?;
         driver.program(ADMIN).expect(&["consumers", "apply"]).await?;
         Ok(driver)
@@ -100,13 +109,22 @@ impl<'a> JoiningDriver<'a> {
     pub(in crate::model) async fn run(&self) -> Result<()> {
         let mut relay = self.program(RELAY).run()?;
         relay.wait_ready(self.patience).await?;
+        Box::pin(self.start_under_traffic(&mut relay)).await?;
+        Box::pin(operator::run(self, &relay)).await?;
+        for queue in self.new_queues().into_iter().chain([Queue::existing(self.amqp_url, &self.old)]) {
+            queue.delete().await?;
+        }
+        Ok(())
+    }
+
+    async fn start_under_traffic(&self, relay: &mut Relay) -> Result<()> {
         let old = [Consumer::start(&Queue::existing(self.amqp_url, &self.old)).await?];
         let writer = self.clusters.connect(WRITER).await?;
         writer.batch_execute(HISTORY).await?;
         writer.batch_execute(TIMERS).await?;
         let is_writing = Cell::new(true);
         let join = async {
-            let is_exact = self.join(&mut relay).await?;
+            let is_exact = self.join(relay).await?;
             let mut consumers = Vec::new();
             for queue in self.new_queues() {
                 consumers.push(Consumer::start(&queue).await?);
@@ -153,14 +171,9 @@ impl<'a> JoiningDriver<'a> {
         })
         .await?;
         self.check(&new, &events, None).await.context("check the new consumer after a replay")?;
-        let refusal = operator.output(&["consumers", "start", &self.old]).await?;
-        ensure!(
-            refusal.code == Some(1) && refusal.stderr.contains("delete_queue"),
-            "start a live consumer: {refusal}"
-        );
-        for queue in self.new_queues().into_iter().chain([Queue::existing(self.amqp_url, &self.old)]) {
-            queue.delete().await?;
-        }
+        // The older consumer was bound before the first event, so it lacks no history.
+        let answer = operator.expect(&["consumers", "start", &self.old]).await?;
+        ensure!(answer.contains("already been started"), "start a live consumer: {answer}");
         Ok(())
     }
 

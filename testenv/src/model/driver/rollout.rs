@@ -188,7 +188,9 @@ impl<'a> RolloutDriver<'a> {
         if gaps.any(|gap| gap["cause"] == "table_added" && gap["from"] == 0) {
             self.events.iter_mut().for_each(|event| event.is_owed &= event.has_row);
         }
-        let output = self.program(config, ADMIN).output(&["recover"]).await?;
+        // An operator may recover with any configuration of the rollout.
+        let recover = ["recover", "--accept-difference", "message.format,rabbitmq.routes"];
+        let output = self.program(config, ADMIN).output(&recover).await?;
         let is_refused = before.is_neglected() && !config.has_tenant && output.stderr.contains(NOT_READ);
         let is_lost = self.has_deleted() && output.stderr.contains(super::MAY_BE_LOST);
         ensure!(output.code == Some(0) || is_refused || is_lost, "recover has failed: {output}");

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::marks::Unsent;
 use super::refusal::{Accepted, Refusal, determined, possible};
 use super::relay::Destination;
 use super::{Event, EventId, Item, Model, Process, Relay, Unread, Wait};
@@ -324,7 +325,15 @@ impl Model {
             event.is_timed() && !event.is_due && !event.is_cancelled && is_wanted
         };
         let kept = items.filter(|item| item.state.keeps_row() || waits_for_due_time(item));
-        let kept: BTreeSet<_> = kept.map(|item| item.event).collect();
+        let mut kept: BTreeSet<_> = kept.map(|item| item.event).collect();
+        for event in self.events.values().filter(|event| event.has_row) {
+            if !kept.contains(&event.id)
+                && let Some(reason) = self.unsent(event)?
+            {
+                kept.insert(event.id);
+                self.report.fails |= reason == Unsent::Undecided;
+            }
+        }
         let mut rows = 0;
         for event in self.events.values_mut().filter(|event| event.has_row) {
             self.touched.insert(event.id.0);

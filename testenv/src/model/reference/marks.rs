@@ -31,6 +31,13 @@ pub(super) enum RowChange {
     MovedOn,
 }
 
+/// Why `prune` keeps a row that no relay needs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Unsent {
+    Filtered,
+    Undecided,
+}
+
 /// The table's primary key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Key {
@@ -71,6 +78,9 @@ impl Model {
         if action != DatabaseAction::StartMarking {
             possible(self.setup.has(Feature::Filter))?;
             self.settings.filters = !self.settings.filters;
+            if !self.settings.filters {
+                self.undecided_below = Some(self.events.keys().next_back().map_or(0, |last| last.0 + 1));
+            }
             for event in self.events.values_mut() {
                 event.is_filtered = self.settings.filters && !event.is_live;
             }
@@ -197,6 +207,27 @@ impl Model {
         let had_backfill = self.setup.has(Feature::OldRow)
             && Settings::at_start(&self.setup).mark == Some(Feature::MarkStatus);
         had_backfill && !self.relays[0].has_skipped && !self.differing_rows().is_empty()
+    }
+
+    /// Says whether `prune` has to assume that the row of `event` was neither sent nor given up.
+    pub(super) fn unsent(&self, event: &Event) -> Accepted<Option<Unsent>> {
+        let has_marks = self.settings.mark.is_some();
+        let is_marked = has_marks && event.mark == Mark::Required;
+        if event.is_filtered {
+            return Ok((!is_marked).then_some(Unsent::Filtered));
+        }
+        if has_marks && !is_marked {
+            // The relay finishes a cancelled timer some time after the cancellation.
+            let is_certain = event.change != RowChange::MovedOn && !event.is_timed();
+            determined(is_certain, "pruning an unmarked timer, or a row whose status has moved on")?;
+            return Ok(Some(Unsent::Undecided));
+        }
+        // A relay without marks cannot tell which rows its former filter has left out.
+        let Some(below) = self.undecided_below.filter(|_| !has_marks || self.relays.len() > 1) else {
+            return Ok(None);
+        };
+        determined(event.id.0 < below, "pruning a row that a relay may take for older than its filter")?;
+        Ok(Some(Unsent::Undecided))
     }
 
     fn has_open_mark(&self) -> bool {

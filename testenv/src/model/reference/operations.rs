@@ -122,6 +122,8 @@ impl Model {
                         "forgetting an event that was sent early",
                     )?;
                 }
+                // The relay's record of its former filter is gone too.
+                self.undecided_below = self.undecided_below.map(|_| 0);
                 self.recover(name)?;
             }
             (RelayAction::AutoRecover, Process::Lost) => {

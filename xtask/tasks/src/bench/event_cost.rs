@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use testenv::{Source, Sql};
+use tokio_postgres::types::Type;
 use xtask::digits::thousands;
 
 use super::env::{BenchEnv, wal_position};
@@ -33,16 +34,30 @@ struct Variant {
     name: &'static str,
     source: Source,
     statement: Option<&'static str>,
+    /// Whether `statement` is prepared. The update always is.
+    is_prepared: bool,
 }
 
 /// The others are compared with the first.
-const VARIANTS: [Variant; 6] = [
-    Variant { name: "no event", source: Source::Wal, statement: None },
-    Variant { name: "insert, plain table", source: Source::Wal, statement: Some(INSERT_PLAIN) },
-    Variant { name: "insert, wal", source: Source::Wal, statement: Some(INSERT) },
-    Variant { name: "emit, wal", source: Source::Wal, statement: Some(EMIT) },
-    Variant { name: "insert, polling", source: Source::Polling, statement: Some(INSERT) },
-    Variant { name: "emit, polling", source: Source::Polling, statement: Some(EMIT) },
+const VARIANTS: [Variant; 8] = [
+    Variant { name: "no event", source: Source::Wal, statement: None, is_prepared: true },
+    Variant {
+        name: "insert, plain table",
+        source: Source::Wal,
+        statement: Some(INSERT_PLAIN),
+        is_prepared: true,
+    },
+    Variant { name: "insert, wal", source: Source::Wal, statement: Some(INSERT), is_prepared: true },
+    Variant { name: "emit, wal", source: Source::Wal, statement: Some(EMIT), is_prepared: true },
+    Variant {
+        name: "unprepared insert, plain table",
+        source: Source::Wal,
+        statement: Some(INSERT_PLAIN),
+        is_prepared: false,
+    },
+    Variant { name: "unprepared emit, wal", source: Source::Wal, statement: Some(EMIT), is_prepared: false },
+    Variant { name: "insert, polling", source: Source::Polling, statement: Some(INSERT), is_prepared: true },
+    Variant { name: "emit, polling", source: Source::Polling, statement: Some(EMIT), is_prepared: true },
 ];
 
 /// The cost of one transaction.
@@ -113,7 +128,7 @@ impl Variant {
 
     async fn write(&self, sql: &Sql, transactions: u32) -> Result<()> {
         let mut statements = Vec::new();
-        for text in [UPDATE].into_iter().chain(self.statement) {
+        for text in [UPDATE].into_iter().chain(self.statement.filter(|_| self.is_prepared)) {
             statements.push(sql.prepare(text).await?);
         }
         for number in 0..transactions {
@@ -121,6 +136,9 @@ impl Variant {
             sql.batch_execute("begin").await?;
             for statement in &statements {
                 sql.execute(statement, &[&id]).await?;
+            }
+            if let Some(text) = self.statement.filter(|_| !self.is_prepared) {
+                sql.query_typed(text, &[(&id, Type::INT4)]).await?;
             }
             sql.batch_execute("commit").await?;
         }

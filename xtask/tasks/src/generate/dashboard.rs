@@ -197,6 +197,19 @@ const ROWS: &[(&str, &[Panel])] = &[
             Panel("Unique violations in handlers", Unit::Count, &["postrider_inbox_unique_violations_total"]),
         ],
     ),
+    (
+        "Described consumers",
+        &[
+            Panel("Inboxes that can be read", Unit::Number, &["postrider_consumer_inbox_readable"]),
+            Panel(
+                "Time since the last handled message",
+                Unit::Seconds,
+                &["postrider_consumer_last_handled_seconds"],
+            ),
+            Panel("Messages in the queue", Unit::Number, &["postrider_consumer_queue_messages"]),
+            Panel("Holding pruning back", Unit::Number, &["postrider_consumer_holds_pruning"]),
+        ],
+    ),
     ("OpenTelemetry", &[Panel("Spans by result", Unit::PerSecond, &["postrider_spans_total"])]),
 ];
 

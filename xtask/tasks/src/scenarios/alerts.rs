@@ -29,7 +29,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The pause between two writes to the busy table.
 const BUSY_INTERVAL: Duration = Duration::from_millis(20);
 /// The alerts for which this command has no fault. promtool tests all of them.
-const TESTED_ELSEWHERE: [&str; 5] = [
+const TESTED_ELSEWHERE: [&str; 6] = [
     // It takes two hosts to have two databases with one address.
     "PostriderDeploymentAmbiguous",
     // The conformance suite raises it with each consumer loop.
@@ -40,6 +40,8 @@ const TESTED_ELSEWHERE: [&str; 5] = [
     "PostriderRowsLeftOut",
     // These relays have no described consumers. The tests of pruning check its gauges.
     "PostriderPruningHeldBack",
+    // The test of watching consumers checks its gauge.
+    "PostriderInboxUnreadable",
 ];
 const RULES: &str = "crates/postrider/dist/prometheus/postrider.rules.yml";
 

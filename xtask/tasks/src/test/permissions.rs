@@ -8,11 +8,13 @@ use anyhow::{Result, ensure};
 const TESTS: &[&str] = &[
     "postrider/real connections::standby::a_standby_that_cannot_publish",
     "postrider/real consumers::deployment::",
+    "postrider/real consumers::logins::the_printed_permissions",
     "postrider/real doctor::features::the_canary_works",
     "postrider/real doctor::obstacles::extended::obstacles_in_the_broker",
     "postrider/real find::resend::a_replay_that_the_relay_may_not_publish",
     "postrider/real find::verify::slips::the_manuals_permission",
     "postrider/real inbox::history::a_queue_with_live_events",
+    "postrider/real consumers::start::a_queue_gets_a_new_pattern",
     "postrider/real inbox::queue_declare::versioned::a_wildcard",
     "postrider/real monitoring::canary::canary_without_broker_permissions",
     "postrider/real quarantine::blocked::a_replay_that_the_broker_refuses",

@@ -62,8 +62,7 @@ impl Report {
         println!("FAILED       {name}\n    {}\n", output.trim().replace('\n', "\n    "));
         let mut results = self.lock();
         results.failed += 1;
-        let start: Vec<&str> = output.trim().lines().take(FAILURE_LINES).collect();
-        results.failures.push(format!("{name}\n        {}", start.join("\n        ")));
+        results.failures.push(format!("{name}\n        {}", cause(output).join("\n        ")));
     }
 
     /// Adds results that Cargo has already printed.
@@ -118,9 +117,21 @@ impl Report {
     }
 }
 
+/// The first lines of a failed test's output, without the commands that it ran and without the backtrace.
+fn cause(output: &str) -> Vec<&str> {
+    let lines = output.lines().take_while(|line| !line.eq_ignore_ascii_case("stack backtrace:"));
+    lines.filter(|line| !line.is_empty() && !line.starts_with("+ ")).take(FAILURE_LINES).collect()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_summary_has_only_the_cause_of_a_failure() {
+        let output = "+ initdb\nError: connect\n\nCaused by:\n    refused\n\nStack backtrace:\n   0: main\n";
+        assert_eq!(cause(output), ["Error: connect", "Caused by:", "    refused"]);
+    }
 
     #[test]
     fn a_test_that_cannot_run_is_a_failure_unless_the_report_is_lenient() {

@@ -11,9 +11,17 @@ use anyhow::{Result, ensure};
 /// that speed changes, and the servers of those tests get too little CPU time to start.
 const EXCLUSIVE: &str = "inbox/clients conformance::catching_up::every_";
 
+/// In these tests of CI, `consumers start` has to outrun writers whose rate does not depend on the machine's load. The first also
+/// limits how long another consumer waits.
+const EXCLUSIVE_IN_CI: [&str; 2] = [
+    "postrider/real consumers::start::simultaneous_starts",
+    "postrider/real model::extended::consumers_are_started_and_edited",
+];
+
 const WEEKLY: &[&str] = &[
-    // These tests run the simulation with more seeds, and the model with more sequences. CI runs a few hundred seeds, one
-    // generated sequence, and the recorded sequences whose file names contain "decide", "erase", "mark-" or "timer".
+    // These tests run the simulation with more seeds, and the model with more sequences and edits. CI runs a few hundred seeds,
+    // one generated sequence, two short series of edits, and the recorded sequences whose file names contain
+    // "decide", "erase", "mark-" or "timer".
     "relay/simulation extended::many_seeds",
     "postrider/real model::extended::more_",
     // These entries repeat fault tests on the current server versions or with polling. CI runs the same tests on the default
@@ -38,6 +46,8 @@ const WEEKLY: &[&str] = &[
     "postrider/real compatibility::extended::more_",
     // CI follows the deployment page on the newest RabbitMQ, which checks more permissions than the default one.
     "postrider/real consumers::deployment::*_as_printed",
+    // This test compares 1,300 events that have 7,000 headers each. CI compares 100.
+    "postrider/real consumers::pruning::extended::more_",
     // These tests are slow to repeat on the current server versions. CI runs them on the default servers.
     "postrider/real cli::getting_started::* [current servers]",
     "postrider/real doctor::* [current servers]",
@@ -133,7 +143,7 @@ pub(super) fn contains(label: &str) -> bool {
 
 /// Whether the test runs after all others have finished.
 pub(super) fn is_exclusive(label: &str) -> bool {
-    matches(EXCLUSIVE, label)
+    matches(EXCLUSIVE, label) || EXCLUSIVE_IN_CI.iter().any(|entry| matches(entry, label))
 }
 
 /// Returns an error if an entry matches no label, which happens when a listed test is renamed or removed.

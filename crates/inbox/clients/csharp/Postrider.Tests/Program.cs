@@ -1,5 +1,4 @@
-// Needs DATABASE_URL: a fresh database with the outbox, the inbox and the table `report`. DOCS is the folder of
-// the manual.
+// Needs DATABASE_URL: a fresh database with the outbox, the inbox and the table `report`.
 
 using System.Data;
 using System.Data.Common;
@@ -140,8 +139,6 @@ Equal("1", db.Execute("select count(*) from postrider.outbox where event_type = 
 transaction = db.BeginTransaction();
 var undone = (await Task.WhenAny(Inbox.CommitAsync(transaction, transaction.RollbackAsync))).Exception?.InnerException;
 Equal(true, undone?.Message.Contains("instead of committing", StringComparison.Ordinal));
-
-Reference.Check();
 
 // Expects an exception before any statement is sent.
 async Task Refused<T>(string text, Func<Task> call) where T : Exception

@@ -54,7 +54,10 @@ public sealed class Inbox(string consumer, string source = "")
         DbTransaction transaction, Func<CancellationToken, Task> commit, CancellationToken cancellation = default) =>
         Proof.CommitAsync(transaction, commit, cancellation);
 
-    /// <summary>Counts a failed attempt. Call this in a new transaction after the rollback, and commit.</summary>
+    /// <summary>
+    /// Counts a failed attempt, and stores the error's type and message. Call this in a new transaction after the
+    /// rollback, and commit.
+    /// </summary>
     /// <returns>The number of failed attempts, or null if the message has been completed.</returns>
     public async Task<int?> RecordFailureAsync(
         DbTransaction transaction, string messageId, Exception error, CancellationToken cancellation = default)

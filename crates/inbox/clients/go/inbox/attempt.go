@@ -7,6 +7,7 @@ import (
 	"errors"
 	"fmt"
 	"reflect"
+	"strings"
 	"sync/atomic"
 	"time"
 )
@@ -38,7 +39,7 @@ type jobResult struct {
 
 // check returns an error unless the database accepts a claim. The trial claim is rolled back.
 func (a *attempt[T]) check(ctx context.Context, timeout time.Duration) error {
-	trial, err := a.inbox.newClaim(Message{ID: rand.Text()}, &origin{queue: a.store.queue})
+	trial, err := a.inbox.newClaim(Message{ID: rand.Text()}, true)
 	if err == nil {
 		err = a.claimAnd(ctx, nil, trial, &record{}, timeout, false, func(T, *watch) error { return errRollback })
 	}
@@ -112,7 +113,10 @@ func (a *attempt[T]) handle(ctx context.Context, jobs []*job, handler HandlerOf[
 	takeTurn := len(jobs) > 1 && until != nil && time.Now().Before(*until)
 	err = a.claimAnd(ctx, first, c, r, a.timeout(), takeTurn, func(argument T, t *watch) error {
 		a.reporter.databaseWorks(first)
-		return r.handleAll(t, a.inbox, c.origin, jobs, func(j *job) error {
+		if err := a.claimOthers(t, r, jobs); err != nil {
+			return err
+		}
+		return r.handleAll(t, func(j *job) error {
 			return t.runHandler(func(ctx context.Context) <-chan error { return a.start(ctx, handler, j.message, argument, t.session) })
 		})
 	})
@@ -139,10 +143,14 @@ func isWorn(m Delivery) bool {
 	return (count.CanInt() && count.Int() >= wornDeliveries) || (count.CanUint() && count.Uint() >= wornDeliveries)
 }
 
-// blame returns the recorded failure, unless an earlier handler of the batch may have caused it.
+// blame returns the recorded failure, unless an earlier handler of the batch may have caused it. The jobs before the
+// one that has failed can share a transaction again.
 func (a *attempt[T]) blame(r *record) []jobResult {
+	for _, earlier := range r.claimed[:r.reached] {
+		earlier.job.tried = false
+	}
 	if !r.failureCounts() {
-		a.split(r.failure.result.err)
+		a.config.Logger.Warn("a handler failed in a batch, so its message is handled singly", "error", r.failure.result.err)
 		return nil
 	}
 	return []jobResult{*r.failure}
@@ -150,7 +158,7 @@ func (a *attempt[T]) blame(r *record) []jobResult {
 
 // claimOf returns the claim for a job, or ErrPoison if it cannot be claimed.
 func (a *attempt[T]) claimOf(j *job) (claim, error) {
-	c, err := a.inbox.newClaim(j.message.Message, &origin{a.store.queue, a.config.Workers == 1})
+	c, err := a.inbox.newClaim(j.message.Message, true)
 	if t := j.taken; t != nil {
 		c.ID, c.Aggregate, c.Seq, c.source, c.taken = t.ID, t.Aggregate, t.Seq, t.Source, &t.Number
 		err = cmp.Or(t.defect, err)
@@ -162,19 +170,19 @@ func (a *attempt[T]) claimOf(j *job) (claim, error) {
 func (a *attempt[T]) claimAnd(ctx context.Context, j *job, c claim, r *record, timeout time.Duration, takeTurn bool,
 	work func(T, *watch) error,
 ) error {
-	for readOnly := false; ; *r = (record{}) {
-		// database/sql needs a round trip for each statement of the setup.
-		r.oneCall = !a.ownPool && !a.hasReadOnlyRole.Load() && !readOnly && !takeTurn
+	query := a.guardedClaim(c, j != nil && a.isSerial(), takeTurn, timeout) // A trial does not wait for retries.
+	for readOnly := a.hasReadOnlyRole.Load(); ; readOnly = true {
+		*r = record{}
 		err := transactAndProve(ctx, a.calls, a.database, func(argument T, t *watch) error {
-			*r = record{oneCall: r.oneCall} // A Database may repeat its transaction.
-			verdict, err := t.fetchWithTicket(a.opening(c, timeout, r.oneCall, takeTurn))
+			*r = record{} // A Database may repeat its transaction.
+			verdict, err := t.fetchWithTicket(a.claimFrame(timeout, readOnly, takeTurn), query)
 			if err = cmp.Or(err, Verdict(verdict).err()); err != nil {
 				return err
 			}
 			r.claim(j, verdict)
 			return work(argument, t)
 		})
-		if len(r.claimed) > 0 || !r.oneCall || sqlstate(err) != "25006" {
+		if len(r.claimed) > 0 || a.ownPool || readOnly || sqlstate(err) != "25006" {
 			return err
 		}
 		// A function cannot override a role's default. A standby raises the same error, but only for a while.
@@ -183,22 +191,48 @@ func (a *attempt[T]) claimAnd(ctx context.Context, j *job, c claim, r *record, t
 			return err
 		}
 		a.hasReadOnlyRole.Store(setting == "on")
-		readOnly = true
 	}
 }
 
-// opening returns the statements that prepare a transaction for a handler and make its first claim.
-func (a *attempt[T]) opening(c claim, timeout time.Duration, oneCall, takeTurn bool) ([]statement, statement) {
-	if oneCall {
-		return nil, a.inbox.claimStatement(c, guardCall(timeout, a.idleLimit())+supportedInbox)
+// claimFrame returns the statements around the first claim. database/sql needs a round trip for each.
+func (a *attempt[T]) claimFrame(timeout time.Duration, readOnly, takeTurn bool) (around frame) {
+	if a.ownPool {
+		around.after = []string{markGuard}
+	} else if readOnly {
+		around.before = []string{"set transaction read write"}
 	}
-	steps := []statement{{text: "set transaction read write"}, {text: handlerSetup(timeout, a.idleLimit())}}
-	if takeTurn {
-		// This waits for the consumer's other batches that have taken the lock, in any process.
-		lock := fmt.Sprintf("select pg_advisory_xact_lock(1886352245, hashtext('%x'))::text", a.inbox.Consumer)
-		steps = append(steps, statement{text: lock})
+	// The role's statement timeout would otherwise apply to the claim, which can wait long for its turn.
+	if a.ownPool || readOnly || takeTurn {
+		around.before = append(around.before, fmt.Sprintf("set local statement_timeout = %d", timeout.Milliseconds()))
 	}
-	return append(steps, guard...), a.inbox.claimStatement(c, anyIsolation+supportedInbox)
+	return around
+}
+
+// claimOthers claims the jobs after the first, up to one that cannot join the batch.
+func (a *attempt[T]) claimOthers(t *watch, r *record, jobs []*job) error {
+	var claims []claim
+	for _, j := range jobs[1:] {
+		c, err := a.claimOf(j)
+		if err != nil {
+			break // The error is reported when this message is the first of a transaction.
+		}
+		claims = append(claims, c)
+	}
+	if len(claims) == 0 {
+		return nil
+	}
+	r.suspect = suspectBatch
+	verdicts, err := t.fetch(frame{}, a.batchClaim(claims))
+	if err != nil {
+		for i, j := range jobs[:1+len(claims)] {
+			r.reach(j, i)
+		}
+		return err
+	}
+	for i, verdict := range strings.Fields(verdicts) {
+		r.claim(jobs[1+i], verdict)
+	}
+	return nil
 }
 
 // split deals with an error of a batch that costs no attempt. The jobs that it reached are now marked as tried.

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"log/slog"
 	"os"
+	"slices"
 	"strconv"
 	"testing"
 
@@ -64,6 +65,9 @@ func TestWhichFailuresOfABatchCount(t *testing.T) {
 			results := r.attempt.run(t.Context(), jobs, handler)
 			if counts := len(results) > 0; counts != c.Counts || !last.tried || (counts && results[0].job != last) {
 				t.Errorf("got %+v", results)
+			}
+			if slices.ContainsFunc(jobs[:c.Handlers], func(j *job) bool { return j.tried }) {
+				t.Error("the earlier jobs should form a batch again")
 			}
 		})
 	}

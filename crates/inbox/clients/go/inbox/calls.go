@@ -45,7 +45,7 @@ func (c *calls) askAboutCommit(ctx context.Context, question statement) (answer 
 	ctx, cancel := withGrace(ctx, grace)
 	defer cancel()
 	err = c.transact(ctx, func(t *watch) (err error) {
-		answer, err = t.fetch(nil, question)
+		answer, err = t.fetch(frame{}, question)
 		return err
 	})
 	return answer, err
@@ -70,18 +70,18 @@ func (c *calls) call(ctx context.Context, options callOptions, query statement) 
 	err = c.transact(ctx, func(t *watch) (err error) {
 		fetch := t.fetch
 		if options.needsProof {
-			fetch = t.fetchWithTicket
+			fetch, query = t.fetchWithTicket, withTicket(query)
 		}
-		setup := []statement{{text: "set transaction isolation level read committed read write"}, {text: callSetup(c.timeout(), options)}}
-		value, err = fetch(setup, query)
+		setup := []string{"set transaction isolation level read committed read write", callSetup(c.timeout(), options)}
+		value, err = fetch(frame{before: setup}, query)
 		return err
 	})
 	return value, err
 }
 
-// The settings below override the role's defaults. They are local, so that a pooler can be used.
-
 // callSetup prepares a short transaction. Only one with a ticket may wait for a synchronous standby.
+//
+// The settings override the role's defaults. They are local, so that a pooler can be used.
 func callSetup(timeout time.Duration, options callOptions) string {
 	text := fmt.Sprintf("select set_config('statement_timeout', '%d', true), set_config('lock_timeout', '%d', true), "+
 		"set_config('idle_in_transaction_session_timeout', '%d', true)",
@@ -90,24 +90,6 @@ func callSetup(timeout time.Duration, options callOptions) string {
 		text += ", set_config('synchronous_commit', 'local', true)"
 	}
 	return text
-}
-
-func handlerSetup(timeout, idle time.Duration) string {
-	return fmt.Sprintf("select set_config('statement_timeout', '%d', true), set_config('lock_timeout', '0', true), %s",
-		timeout.Milliseconds(), serverLimits(idle))
-}
-
-// guardCall is a FROM clause that replaces handlerSetup and the guard.
-func guardCall(timeout, idle time.Duration) string {
-	return fmt.Sprintf("(select %s from postrider.inbox_guard(null, %d)) as guard", serverLimits(idle), timeout.Milliseconds())
-}
-
-// serverLimits make the server release the locks of a process that has frozen, vanished or closed its socket. Other
-// systems than Linux refuse or log the last two settings.
-func serverLimits(idle time.Duration) string {
-	return fmt.Sprintf("set_config('idle_in_transaction_session_timeout', '%[1]d', true), "+
-		"case when version() ~ 'linux' then concat(set_config('tcp_user_timeout', '%[1]d', true), "+
-		"set_config('client_connection_check_interval', '1000', true)) end", idle.Milliseconds())
 }
 
 // timeout returns the time limit of a statement, as PostgreSQL can represent it.

@@ -6,17 +6,11 @@ import (
 	"reflect"
 	"strconv"
 	"strings"
+	"time"
 	"unicode/utf8"
 )
 
-// supportedInbox refuses an inbox before version 12, which added this function. The server resolves the name when it
-// parses a statement, so nothing runs on such an inbox.
-const supportedInbox = " where 'postrider.inbox_rename_queue'::regproc is not null"
-
-// anyIsolation is a FROM clause that allows a claim at every isolation level.
-const anyIsolation = "set_config('postrider.any_isolation', 'on', true)"
-
-// claim has the arguments of postrider.inbox_claim or postrider.inbox_claim_from that differ between messages.
+// claim has the arguments of a claim that differ between messages.
 type claim struct {
 	ID        string  `json:"id"`
 	Hash      string  `json:"hash"`
@@ -24,23 +18,16 @@ type claim struct {
 	Seq       *string `json:"seq"`
 
 	source string
-	origin *origin // With it, the claim respects deferred messages.
-	taken  *int64  // The number of the deferred message that is being retried.
+	taken  *int64 // The number of the deferred message that is being retried.
 }
 
-// origin says who makes a claim, if that is a loop or a processor.
-type origin struct {
-	queue  string
-	serial bool // Retries and deliveries exclude each other, in all processes.
-}
-
-// newClaim returns ErrPoison if the message cannot be claimed.
-func (i Inbox) newClaim(m Message, from *origin) (claim, error) {
+// newClaim returns ErrPoison if the message cannot be claimed. With inOrder, the claim respects deferred messages.
+func (i Inbox) newClaim(m Message, inOrder bool) (claim, error) {
 	if m.usableID() == nil {
 		return claim{}, fmt.Errorf("%w: its id is missing or is not valid text", ErrPoison)
 	}
-	aggregate, seq, err := i.position(m, from != nil)
-	return claim{ID: m.ID, Hash: m.hash(), Aggregate: aggregate, Seq: seq, source: i.Source, origin: from}, err
+	aggregate, seq, err := i.position(m, inOrder)
+	return claim{ID: m.ID, Hash: m.hash(), Aggregate: aggregate, Seq: seq, source: i.Source}, err
 }
 
 // position returns the aggregate and the sequence number to pass to the database. With inOrder, the aggregate is
@@ -79,37 +66,32 @@ func (i Inbox) position(m Message, inOrder bool) (aggregate, seq *string, err er
 	return &name, nil, err
 }
 
-// claimStatement makes a claim and returns the verdict. The FROM clause prepares the transaction for that.
-func (i Inbox) claimStatement(c claim, from string) statement {
-	const shared = "$1, $2, $3, null, $6, $7::text::bigint, $4, decode($5, 'hex')"
-	arguments := []any{i.Consumer, c.ID, c.source, i.StartAtOne, c.Hash, c.Aggregate, c.Seq}
-	if c.origin == nil {
-		return statement{"select postrider.inbox_claim(" + shared + ") from " + from, arguments}
-	}
-	query := "select postrider.inbox_claim_from($9, $10, " + shared + ", $8) from " + from
-	return statement{query, append(arguments, c.taken, c.origin.queue, c.origin.serial)}
+// claimStatement makes the application's own claim, at any isolation level, and returns the verdict.
+func (i Inbox) claimStatement(c claim) statement {
+	const query = "select postrider.inbox_claim($1, $2, $3, null, $6, $7::text::bigint, $4, decode($5, 'hex'))" +
+		" from set_config('postrider.any_isolation', 'on', true)"
+	return statement{query, []any{i.Consumer, c.ID, c.source, i.StartAtOne, c.Hash, c.Aggregate, c.Seq}}
 }
 
-// countClaim adds one character to a setting for each claim. A rollback to a savepoint undoes both.
-const countClaim = "set_config('postrider.claims', concat(current_setting('postrider.claims', true), '.'), true) <> ''"
+// guardedClaim prepares a transaction for a handler, makes its first claim, and returns the verdict with a ticket.
+func (a *attempt[T]) guardedClaim(c claim, serial, takeTurn bool, timeout time.Duration) statement {
+	const query = "select postrider.inbox_claim_guarded($1, $2, $3, $4, $5, $6, $7, $8, $9::text::bigint, $10, $11, $12, $12, $13)"
+	return statement{query, []any{
+		a.store.queue, serial, a.inbox.Consumer, c.source, a.inbox.StartAtOne, c.ID, c.Hash, c.Aggregate, c.Seq, c.taken,
+		takeTurn, timeout.Milliseconds(), a.idleLimit().Milliseconds(),
+	}}
+}
 
-// declareClaims prepares at least one claim. Each is made only when it is fetched from postrider_claims.
-func (i Inbox) declareClaims(claims []claim) statement {
-	query := `declare postrider_claims no scroll cursor for
-		select postrider.inbox_claim_from($5::text, $6::boolean,
-			$1::text, id, $2::text, null, aggregate, seq, $3::boolean, decode(hash, 'hex'))
-		from json_to_recordset($4::text::json) as message (id text, hash text, aggregate text, seq bigint)
-		where ` + countClaim
+// batchClaim claims the further messages of a batch, and returns the verdicts on as many as can join it.
+func (a *attempt[T]) batchClaim(claims []claim) statement {
+	const query = "select postrider.inbox_claim_batch($1, $2, $3, $4, $5, $6)"
 	encoded, _ := json.Marshal(claims) // Strings always have an encoding.
-	return statement{query, []any{i.Consumer, i.Source, i.StartAtOne, string(encoded), claims[0].origin.queue, claims[0].origin.serial}}
+	return statement{query, []any{a.store.queue, a.isSerial(), a.inbox.Consumer, a.inbox.Source, a.inbox.StartAtOne, string(encoded)}}
 }
 
-// checkClaims returns a statement that fails if a handler has undone a claim, by rolling back to a savepoint of an
-// earlier handler. The check passes if a handler has ended the whole transaction, because the guard reports that.
-func checkClaims(fetched int) string {
-	return fmt.Sprintf(`select count(current_setting('postrider: a handler has rolled back the claim of a message'))::text
-		from pg_cursors where name = 'postrider_claims'
-		and length(current_setting('postrider.claims', true)) <> %d`, fetched)
+// isSerial reports whether retries and deliveries exclude each other, in all processes.
+func (c *calls) isSerial() bool {
+	return c.config.Workers == 1
 }
 
 // Escaping keeps ("a/b", "c") apart from ("a", "b/c"). All Postrider libraries build the same name.

@@ -174,7 +174,7 @@ func TestASpoiledCommitIsNoticed(t *testing.T) {
 
 func checkSpoiledCommits[T any](t *testing.T, database inbox.Database[T]) {
 	forEachSpoiler(t, "handling", func(t *testing.T, statements []string) {
-		processor := processorIn(t, beforeCommit(t, database, "inbox_claim", spoil(statements...)), storing)
+		processor := processorIn(t, beforeCommit(t, database, "inbox_claim_guarded(", spoil(statements...)), storing)
 		if verdict := must(processor.Process(ctx, numbered("a", 1), doNothing)); verdict != inbox.Deferred {
 			t.Fatalf("the verdict is %s, and the inbox has completed %q", verdict, completed(t))
 		}
@@ -198,7 +198,7 @@ func TestTheNextClaimDecidesIfTheQuestionFails(t *testing.T) {
 				}
 				return query
 			})
-			processor, runs := processorIn(t, beforeCommit(t, database, "inbox_claim", spoil(spoiler)), storing), 0
+			processor, runs := processorIn(t, beforeCommit(t, database, "inbox_claim_guarded(", spoil(spoiler)), storing), 0
 			verdict := must(processor.Process(ctx, numbered("a", 1), func(context.Context, inbox.Delivery, *sql.Tx) error {
 				runs++
 				return nil
@@ -215,7 +215,7 @@ func TestAShutdownDoesNotCancelTheQuestion(t *testing.T) {
 	forEachAdapter(t, func(t *testing.T, database inbox.Database[*sql.Tx]) {
 		running, stop := context.WithCancel(ctx)
 		defer stop()
-		processor := processorIn(t, beforeCommit(t, database, "inbox_claim", func(inbox.SQLTx) { stop() }), storing)
+		processor := processorIn(t, beforeCommit(t, database, "inbox_claim_guarded(", func(inbox.SQLTx) { stop() }), storing)
 		equal(t, must(processor.Process(running, numbered("a", 1), doNothing)), inbox.Process)
 	})
 }
@@ -258,7 +258,7 @@ func TestAFaultyDatabaseCausesNoAcknowledgement(t *testing.T) {
 		contains(t, fmt.Sprint(err), "without running its work")
 	})
 	t.Run("it repeats the work in one transaction", func(t *testing.T) {
-		spoiled := beforeCommit(t, database, "inbox_claim", spoil("rollback"))
+		spoiled := beforeCommit(t, database, "inbox_claim_guarded(", spoil("rollback"))
 		processor := processorIn(t, func(ctx context.Context, run work) error {
 			return spoiled(ctx, func(argument *sql.Tx, tx inbox.SQLTx) error { return errors.Join(run(argument, tx), run(argument, tx)) })
 		}, storing)
@@ -266,7 +266,7 @@ func TestAFaultyDatabaseCausesNoAcknowledgement(t *testing.T) {
 		equal(t, completed(t), "a1")
 	})
 	t.Run("it repeats the transaction", func(t *testing.T) {
-		spoiled := beforeCommit(t, database, "inbox_claim", spoil("rollback"))
+		spoiled := beforeCommit(t, database, "inbox_claim_guarded(", spoil("rollback"))
 		processor := processorIn(t, func(ctx context.Context, run work) error {
 			_ = spoiled(ctx, run)
 			return spoiled(ctx, run)

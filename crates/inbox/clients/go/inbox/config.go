@@ -16,7 +16,7 @@ const (
 	defaultPrefetch = 64
 )
 
-// Config configures a consumer. A processor ignores AMQPURL and Prefetch.
+// Config configures a consumer. A zero value selects the default. A processor ignores AMQPURL and Prefetch.
 type Config struct {
 	DatabaseURL string
 	// AMQPURL is one URL, or several separated by commas, which are tried in turn.
@@ -54,8 +54,8 @@ type Options struct {
 	Workers int
 	// BatchSize is how many messages may share a transaction. The default is 1.
 	BatchSize int
-	// BatchWait is how long a message waits for its batch to fill. The default is 10 milliseconds, and a
-	// negative value disables it.
+	// BatchWait is how long a message waits for its batch to fill. By default, a batch has only the messages that
+	// have already arrived.
 	BatchWait time.Duration
 	// OnOutcome receives the outcome and the duration of each attempt, for metrics. The outcome is a [Verdict],
 	// "retry" or "stopped". Several workers can call it at once.
@@ -74,7 +74,7 @@ func (c Options) withDefaults() Options {
 	c.Prefetch = cmp.Or(c.Prefetch, defaultPrefetch)
 	c.RetryFor = cmp.Or(c.RetryFor, 3*24*time.Hour)
 	c.Health = cmp.Or(c.Health, new(Health))
-	c.BatchWait = cmp.Or(c.BatchWait, 10*time.Millisecond)
+	c.BatchWait = max(c.BatchWait, 0)
 	c.Attempts = cmp.Or(c.Attempts, 8)
 	c.HandlerTimeout = cmp.Or(c.HandlerTimeout, defaultHandlerTimeout)
 	if c.StatementTimeout = cmp.Or(c.StatementTimeout, defaultStatementTimeout); c.StatementTimeout < 0 {

@@ -92,15 +92,22 @@ type statement struct {
 	arguments []any
 }
 
+// frame has the statements that surround the first query of a transaction. They have no arguments.
+type frame struct {
+	before, after []string
+}
+
 // session runs the library's SQL in an open transaction.
 type session interface {
 	exec(ctx context.Context, text string, arguments ...any) error
-	// fetch runs the setup statements and then the query.
-	fetch(ctx context.Context, setup []statement, query statement) (string, error)
+	// fetch runs the query between the statements of the frame.
+	fetch(ctx context.Context, around frame, query statement) (string, error)
 	// finish runs the transaction's last statement, and may send the commit with it.
 	finish(ctx context.Context, text string) error
 	// isBusy reports whether a result or a COPY is still open. Call it only after a statement has failed.
 	isBusy(ctx context.Context) bool
+	// hasRunOnlyPlainStatements reports whether the last handler is known to have left the transaction as it found it.
+	hasRunOnlyPlainStatements() bool
 	// identity is equal for sessions that would send their statements over the same connection.
 	identity() any
 }
@@ -162,6 +169,8 @@ func (s *sqlSession) identity() any {
 	return s.inner
 }
 
+func (*sqlSession) hasRunOnlyPlainStatements() bool { return false }
+
 // isBusy recognizes only pgx. That driver reports a busy connection like a broken one, except when it is asked to
 // prepare a statement. It sends nothing in either case, and does not export the error.
 func (s *sqlSession) isBusy(ctx context.Context) bool {
@@ -185,13 +194,22 @@ func (s *sqlSession) finish(ctx context.Context, text string) error {
 	return s.exec(ctx, text)
 }
 
-func (s *sqlSession) fetch(ctx context.Context, setup []statement, query statement) (string, error) {
-	for _, step := range setup {
-		if err := s.exec(ctx, step.text, step.arguments...); err != nil {
-			return "", err
-		}
+func (s *sqlSession) fetch(ctx context.Context, around frame, query statement) (string, error) {
+	if err := s.execAll(ctx, around.before); err != nil {
+		return "", err
 	}
 	var value sql.NullString
-	err := s.tx.QueryRowContext(ctx, routing.OnPrimary(query.text), query.arguments...).Scan(&value)
-	return value.String, err
+	if err := s.tx.QueryRowContext(ctx, routing.OnPrimary(query.text), query.arguments...).Scan(&value); err != nil {
+		return "", err
+	}
+	return value.String, s.execAll(ctx, around.after)
+}
+
+func (s *sqlSession) execAll(ctx context.Context, statements []string) error {
+	for _, text := range statements {
+		if err := s.exec(ctx, text); err != nil {
+			return err
+		}
+	}
+	return nil
 }

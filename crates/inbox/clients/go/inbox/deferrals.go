@@ -80,6 +80,10 @@ func (d *deferrals) settle(ctx context.Context, j *job) (string, error) {
 	})
 }
 
+// supportedInbox keeps a retry from starting on an inbox on which it could not be claimed. The server resolves the name
+// when it parses a statement, so nothing runs on such an inbox.
+const supportedInbox = " where 'postrider.inbox_claim_guarded'::regproc is not null"
+
 // take calls postrider.inbox_take. Only one goroutine at a time may use it.
 func (d *deferrals) take(ctx context.Context, alone bool) (*taken, error) {
 	const query = `select json_build_object('Verdict', verdict, 'Bookmark', bookmark, 'Number', number, 'Attempt', attempt,

@@ -97,12 +97,12 @@ func (i Inbox) ClaimSQL(ctx context.Context, tx SQLTx, m Message) (bool, error) 
 type row interface{ Scan(...any) error }
 
 func (i Inbox) claimWith(m Message, query func(statement) row) (bool, error) {
-	c, err := i.newClaim(m, nil)
+	c, err := i.newClaim(m, false)
 	if err != nil {
 		return false, err
 	}
 	var verdict string
-	call := i.claimStatement(c, anyIsolation)
+	call := i.claimStatement(c)
 	call.text = routing.OnPrimary(call.text)
 	if err := query(call).Scan(&verdict); err != nil {
 		return false, txerror.Explain(err)

@@ -26,8 +26,6 @@ type deadlinesTable struct {
 		JoinedAgoS        int `json:"joined_ago_s"`
 		RedeliveredAgoS   int `json:"redelivered_ago_s"`
 	}
-	HandlerSetup     string `json:"handler_setup"`
-	GuardCall        string `json:"guard_call"`
 	CallSetup        string `json:"call_setup"`
 	CallWithoutProof string `json:"call_without_proof"`
 }
@@ -70,11 +68,9 @@ func TestMustResign(t *testing.T) {
 }
 
 func TestTheStatementsAreTheSharedOnes(t *testing.T) {
-	table, statement, idle := sharedDeadlines(t), 30*time.Second, 62*time.Second
-	fill := strings.NewReplacer("{S}", "30000", "{I}", "62000", "{LOCK}", "3000")
+	table, statement := sharedDeadlines(t), 30*time.Second
+	fill := strings.NewReplacer("{S}", "30000", "{LOCK}", "3000")
 	for ours, shared := range map[string]string{
-		handlerSetup(statement, idle):                      table.HandlerSetup,
-		guardCall(statement, idle):                         table.GuardCall,
 		callSetup(statement, callOptions{lockWait, true}):  table.CallSetup,
 		callSetup(statement, callOptions{lockWait, false}): table.CallSetup + table.CallWithoutProof,
 	} {

@@ -25,7 +25,8 @@ type Lease struct {
 	messageID string
 }
 
-// Begin commits a lease on a message whose side effect is outside the database. It can return ErrMismatch.
+// Begin commits a lease on a message whose side effect is outside the database. It can return [ErrMismatch].
+// Pass a connection or a pool, and not a transaction.
 func (i Inbox) Begin(ctx context.Context, db Querier, m Message, duration time.Duration) (Lease, error) {
 	if _, inTransaction := db.(pgx.Tx); inTransaction {
 		return Lease{}, errors.New("a lease must be committed before the side effect: pass a connection or pool")

@@ -17,6 +17,7 @@ func lend[T any](argument T, s session) (lent T, takeBack func()) {
 	if !isPooled {
 		return argument, func() {}
 	}
+	c.unusual.Store(false)
 	l := &loan{owner: c}
 	l.unused.L = &l.mutex
 	return any(lentTx{c.tx, l}).(T), l.takeBack
@@ -90,16 +91,19 @@ type lentTx struct {
 	loan *loan
 }
 
-// use returns the transaction for one call, and a function that ends the call.
-func (t lentTx) use() (pgx.Tx, func()) {
+// use returns the transaction for one call that sends these statements, and a function that ends the call.
+func (t lentTx) use(statements ...string) (pgx.Tx, func()) {
 	if !t.loan.enter(loanOpen) {
 		return t.loan.owner.ended, func() {}
+	}
+	for _, text := range statements {
+		t.loan.owner.note(text)
 	}
 	return t.Tx, t.loan.leave
 }
 
 func (t lentTx) Begin(ctx context.Context) (pgx.Tx, error) {
-	tx, done := t.use()
+	tx, done := t.use("savepoint")
 	defer done()
 	savepoint, err := tx.Begin(ctx)
 	if err != nil {
@@ -109,13 +113,13 @@ func (t lentTx) Begin(ctx context.Context) (pgx.Tx, error) {
 }
 
 func (t lentTx) Commit(ctx context.Context) error {
-	tx, done := t.use()
+	tx, done := t.use("commit")
 	defer done()
 	return tx.Commit(ctx)
 }
 
 func (t lentTx) Rollback(ctx context.Context) error {
-	tx, done := t.use()
+	tx, done := t.use("rollback")
 	defer done()
 	return tx.Rollback(ctx)
 }
@@ -127,32 +131,36 @@ func (t lentTx) CopyFrom(ctx context.Context, table pgx.Identifier, columns []st
 }
 
 func (t lentTx) SendBatch(ctx context.Context, batch *pgx.Batch) pgx.BatchResults {
-	tx, done := t.use()
+	var statements []string
+	for _, query := range batch.QueuedQueries {
+		statements = append(statements, query.SQL)
+	}
+	tx, done := t.use(statements...)
 	defer done()
 	return lentBatch{tx.SendBatch(ctx, batch), t.loan}
 }
 
 func (t lentTx) Prepare(ctx context.Context, name, sql string) (*pgconn.StatementDescription, error) {
-	tx, done := t.use()
+	tx, done := t.use("prepare")
 	defer done()
 	return tx.Prepare(ctx, name, sql)
 }
 
 func (t lentTx) Exec(ctx context.Context, sql string, arguments ...any) (pgconn.CommandTag, error) {
-	tx, done := t.use()
+	tx, done := t.use(sql)
 	defer done()
 	return tx.Exec(ctx, sql, arguments...)
 }
 
 func (t lentTx) Query(ctx context.Context, sql string, arguments ...any) (pgx.Rows, error) {
-	tx, done := t.use()
+	tx, done := t.use(sql)
 	defer done()
 	rows, err := tx.Query(ctx, sql, arguments...)
 	return lentRows{rows, t.loan}, err
 }
 
 func (t lentTx) QueryRow(ctx context.Context, sql string, arguments ...any) pgx.Row {
-	tx, done := t.use()
+	tx, done := t.use(sql)
 	defer done()
 	return lentRow{tx.QueryRow(ctx, sql, arguments...), t.loan}
 }

@@ -37,6 +37,8 @@ type pooled struct {
 	ended pgx.Tx
 	// Whether a handler has taken conn out of tx, so that a goroutine could still use it.
 	exposed atomic.Bool
+	// Whether the current handler has sent anything but plain statements.
+	unusual atomic.Bool
 }
 
 func newPool(settings Config, workers int) (*pool, error) {
@@ -176,17 +178,20 @@ func (c *pooled) finish(ctx context.Context, text string) error {
 	return c.conn.SendBatch(context.Background(), &batch).Close()
 }
 
-// fetch sends the query in one round trip. If there is a setup, that includes BEGIN and the setup.
-func (c *pooled) fetch(ctx context.Context, setup []statement, query statement) (string, error) {
+// fetch sends the query and its frame in one round trip. If statements precede the query, they begin the transaction.
+func (c *pooled) fetch(ctx context.Context, around frame, query statement) (string, error) {
 	var batch pgx.Batch
-	if len(setup) > 0 {
-		batch.Queue("begin")
+	if len(around.before) > 0 {
+		batch.Queue("begin read write")
 	}
-	for _, step := range setup {
-		batch.Queue(routing.OnPrimary(step.text), step.arguments...)
+	for _, text := range around.before {
+		batch.Queue(routing.OnPrimary(text))
 	}
 	var value sql.NullString
 	batch.Queue(routing.OnPrimary(query.text), query.arguments...).QueryRow(func(row pgx.Row) error { return row.Scan(&value) })
+	for _, text := range around.after {
+		batch.Queue(text)
+	}
 	if err := ctx.Err(); err != nil {
 		return "", err
 	}

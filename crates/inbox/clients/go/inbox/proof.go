@@ -46,7 +46,7 @@ func withTicket(query statement) statement {
 	return query
 }
 
-// takeTicket splits the result of a query from withTicket, and returns the query's own value.
+// takeTicket splits the result of a query that fetches a ticket, and returns the query's own value.
 func (p *proof) takeTicket(answer string) (value string) {
 	value, p.ticket, _ = strings.Cut(answer, "@")
 	return value

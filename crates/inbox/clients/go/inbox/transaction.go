@@ -6,23 +6,25 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"time"
 )
 
-// A commit runs the query of a held cursor, and this one fails. The cursor and the savepoint exist only in the
-// library's transaction, so they also reveal that a handler has replaced it.
-var guard = []statement{
-	{text: "declare postrider_guard cursor with hold for select current_setting('postrider: a handler must not commit')"},
-	{text: "savepoint postrider_guard"},
-}
-
+// The first claim declares the cursor postrider_guard, which makes a commit fail. The cursor and the savepoint exist only
+// in the library's transaction, so they also reveal that a handler has replaced it. Only the library's own pool sets the
+// savepoint, because database/sql would need another round trip.
 const (
+	markGuard    = "savepoint postrider_guard"
 	checkGuard   = "move 0 in postrider_guard"
 	releaseGuard = "close postrider_guard"
 	examineGuard = "rollback to savepoint postrider_guard"
 
-	// Like the guard, the cursor exists only in the library's transaction, so this claim cannot commit by itself.
-	claimNext = "fetch postrider_claims"
+	// This fails if a handler has ended or aborted the transaction, or has rolled back to an earlier handler's savepoint.
+	checkBatch = "move postrider_batch"
 )
+
+// A batch is checked at least this often. The server's idle limit runs from the last statement, so the times of handlers
+// that send nothing would otherwise add up.
+const checkPause = time.Second
 
 // The SQLSTATEs for a missing cursor, a missing savepoint and a missing transaction.
 var gone = []string{"34000", "3B001", "25P01"}
@@ -35,9 +37,8 @@ var (
 
 // record is what has happened in one transaction.
 type record struct {
-	oneCall bool        // It was set up by postrider.inbox_guard, which cannot set a savepoint.
 	claimed []jobResult // The verdicts on the first jobs of the batch.
-	reached int         // How many jobs after the first it has begun to claim.
+	reached int         // The index of the last job whose turn has come.
 	suspect suspect
 	failure *jobResult // Of a handler.
 
@@ -58,9 +59,9 @@ func (r *record) claim(j *job, verdict string) {
 	r.claimed = append(r.claimed, jobResult{j, result{kind: kind(verdict)}})
 }
 
-// reach notes that the transaction now involves the job with this index, which is not the first.
-func (r *record) reach(jobs []*job, index int) {
-	r.suspect, r.reached, jobs[index].tried = suspectBatch, index, true
+// reach notes that the transaction now involves the job with this index.
+func (r *record) reach(j *job, index int) {
+	r.reached, j.tried = index, true
 }
 
 // failureCounts reports whether the failure is its job's result. Otherwise an earlier handler may have caused it.
@@ -72,61 +73,45 @@ func (r *record) failureCounts() bool {
 	return r.handlers <= 1 || errors.Is(failed.err, errEnded) || failed.kind == kindConflict || failed.kind == kindTimeout
 }
 
-// handleAll handles the first job, which has been claimed, and then claims and handles one job after another.
+// handleAll runs the handlers of the claimed jobs. The transaction must not commit unless all of them have run.
 //
-// The batch ends early before a message that cannot be handled now, and the work done until then is committed.
 // After a handler's failure, handleAll sets r.failure and returns errRollback.
-func (r *record) handleAll(t *watch, inbox Inbox, from *origin, jobs []*job, handle func(*job) error) error {
-	var claims []claim
-	for _, j := range jobs[1:] {
-		c, err := inbox.newClaim(j.message.Message, from)
-		if err != nil {
-			break // The error is reported when this message is the first of a transaction.
-		}
-		claims = append(claims, c)
-	}
-	if len(claims) > 0 {
-		r.reach(jobs, 1)
-		declare := inbox.declareClaims(claims)
-		if err := t.exec(declare.text, declare.arguments...); err != nil {
+func (r *record) handleAll(t *watch, handle func(*job) error) error {
+	checked := time.Now()
+	for i, c := range r.claimed {
+		if err := t.Err(); err != nil {
 			return err
 		}
-	}
-	for i, j := range jobs[:1+len(claims)] {
-		if i > 0 {
-			r.reach(jobs, i)
-			verdict, err := t.fetch(nil, statement{text: claimNext})
-			if err != nil {
-				return r.afterStatement(t, err)
-			}
-			if Verdict(verdict).err() != nil {
-				break
-			}
-			r.claim(j, verdict)
+		if r.reach(c.job, i); c.result.kind != kindProcess {
+			continue
 		}
-		if r.claimed[i].result.kind == kindProcess {
-			r.handlers++
-			if err := handle(j); err != nil {
-				r.failedByItself = true
-				return r.fail(t, j, err)
-			}
-			r.suspect = max(r.suspect, suspectHandler)
+		r.handlers++
+		if err := handle(c.job); err != nil {
+			r.failedByItself = true
+			return r.fail(t, c.job, err)
 		}
-	}
-	if r.reached > 0 {
-		if err := t.exec(checkClaims(r.reached)); err != nil {
+		r.suspect = max(r.suspect, suspectHandler)
+		if len(r.claimed) == 1 || (time.Since(checked) < checkPause && t.session.hasRunOnlyPlainStatements()) {
+			continue
+		}
+		if err := t.exec(checkBatch); err != nil {
 			return r.afterStatement(t, err)
 		}
+		checked = time.Now()
 	}
 	if !slices.ContainsFunc(r.claimed, func(c jobResult) bool { return c.result.kind != kindDuplicate }) {
 		t.proof.acceptDuplicates()
 	}
-	return r.afterStatement(t, t.finish(releaseGuard))
+	err := t.finish(releaseGuard)
+	if len(r.claimed) > 1 {
+		return err // Any handler whose check was skipped may be the cause.
+	}
+	return r.afterStatement(t, err)
 }
 
 // afterStatement blames the preceding handler for the errors that show that it broke or ended the transaction.
 func (r *record) afterStatement(t *watch, err error) error {
-	last := r.claimed[len(r.claimed)-1]
+	last := r.claimed[r.reached]
 	if err != nil && last.result.kind == kindProcess && slices.Contains([]string{"", "25P02", "25P03", "34000"}, sqlstate(err)) {
 		return r.fail(t, last.job, err)
 	}
@@ -140,9 +125,9 @@ func (r *record) fail(t *watch, j *job, failure error) error {
 		r.failedByItself = true
 		return errRollback
 	}
-	examine := examineGuard
-	if r.oneCall {
-		examine = checkGuard
+	examine := checkGuard
+	if t.supervisor.ownPool {
+		examine = examineGuard
 	}
 	err := t.exec(examine)
 	code, aborted := sqlstate(err), sqlstate(err) == "25P02"

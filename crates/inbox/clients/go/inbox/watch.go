@@ -98,16 +98,16 @@ func (t *watch) exec(text string, arguments ...any) error {
 	return t.afterStatement(t.session.exec(t, text, arguments...))
 }
 
-func (t *watch) fetch(setup []statement, query statement) (string, error) {
+func (t *watch) fetch(around frame, query statement) (string, error) {
 	t.begin(phaseLibrary)
-	value, err := t.session.fetch(t, setup, query)
+	value, err := t.session.fetch(t, around, query)
 	return value, t.afterStatement(err)
 }
 
-// fetchWithTicket runs the first query of a transaction whose commit has to be proven. The library's own pool sees the
-// server's answer to the commit, so it needs the ticket only if that answer is late.
-func (t *watch) fetchWithTicket(setup []statement, query statement) (string, error) {
-	answer, err := t.fetch(setup, withTicket(query))
+// fetchWithTicket runs the first query of a transaction whose commit has to be proven, which returns a value and a ticket.
+// The library's own pool sees the server's answer to the commit, so it needs the ticket only if that answer is late.
+func (t *watch) fetchWithTicket(around frame, query statement) (string, error) {
+	answer, err := t.fetch(around, query)
 	value := t.proof.takeTicket(answer)
 	t.update(func() { t.ticket, t.hasEnded = t.proof.ticket, false })
 	if t.supervisor.ownPool {

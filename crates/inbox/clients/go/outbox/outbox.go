@@ -58,6 +58,7 @@ const cancel = "select postrider.cancel($1::text)::text"
 const cancelTimer = "select postrider.cancel($1::text, $2::text, $3::text)::text"
 
 // SQLTx is a transaction of database/sql: a [*sql.Tx], or the Statement.ConnPool of a GORM transaction.
+// The functions return an error for a value that is not a transaction, which they recognize by its method Commit.
 type SQLTx interface {
 	QueryRowContext(ctx context.Context, query string, args ...any) *sql.Row
 }

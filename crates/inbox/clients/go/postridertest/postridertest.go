@@ -91,8 +91,8 @@ func Emitted(ctx context.Context, db any) ([]Event, error) {
 	return events, nil
 }
 
-// Deliver runs the handler once through the inbox, on a new pgx connection. Any error is returned at once, after the
-// handler's work has been rolled back.
+// Deliver runs the handler once through the inbox, on a new pgx connection, and commits. Any error is returned at once,
+// after the handler's work has been rolled back.
 func Deliver(ctx context.Context, databaseURL string, in inbox.Inbox, e Event, handler inbox.Handler) (inbox.Verdict, error) {
 	return DeliverWith(ctx, databaseURL, in, e, func(ctx context.Context, m inbox.Delivery, tx pgx.Tx) error {
 		return handler(ctx, m.Message, tx)

@@ -19,6 +19,7 @@ import type { Inbox } from './model/message';
 import { type AnyOptions, type DatabaseOptions, open, type ProcessorOptions } from './processor';
 import { Health, Status } from './telemetry/status';
 
+/** The options that a loop has in addition to those of a `Processor`. */
 export interface QueueOptions extends SchedulerOptions {
   queue: string;
   /** One URL, or several separated by commas, which are tried in turn. */
@@ -29,6 +30,7 @@ export interface QueueOptions extends SchedulerOptions {
   partitions?: number;
 }
 
+/** The options of a loop that opens its own connections. */
 export interface ConsumeOptions extends Omit<ProcessorOptions, 'queue'>, QueueOptions {}
 
 /** Handles each message of a queue once, and each aggregate in order, until `options.signal` is aborted. */

@@ -36,7 +36,7 @@ export async function claim(client: Transaction, name: Inbox | string, message: 
 }
 
 /**
- * Commits a lease on a message whose side effect is outside the database.
+ * Commits a lease on a message whose side effect is outside the database. The default lease is a minute.
  *
  * @throws MismatchError
  */

@@ -16,6 +16,7 @@ import { unexpected } from './model/errors';
 import type { Inbox, Message, Outcome, Properties } from './model/message';
 import type { AttemptOptions } from './model/options';
 
+/** The options with which the library opens its own connections. */
 export interface ProcessorOptions extends AttemptOptions {
   databaseUrl: string;
 }
@@ -44,6 +45,9 @@ export function open<T>(options: AnyOptions<T>): [Source<T>, Pool] {
  * the transactions of `database`.
  *
  * A message that fails is deferred. The processor retries it with the same handler until `close` is called.
+ *
+ * In a test, `database` can be an adapter around an open transaction, which the test can roll back. The processor then
+ * runs no retries. `consume` refuses such an adapter.
  */
 export class Processor<T = ClientBase> {
   readonly inbox: Inbox;

@@ -44,7 +44,7 @@ testSpoiledCommits('handwritten', { pg, SteppedProcessor, pool }, { database: ad
 
 for (const { name, statements } of table.spoilers) {
   test(`deliver reports ${name} before the commit`, async (t) => {
-    spoil(t, pg, 'inbox_claim', statements);
+    spoil(t, pg, 'inbox_claim_guarded(', statements);
     await assert.rejects(deliver(pool, t.name, message, succeed), /instead of committing/);
   });
 }
@@ -58,7 +58,7 @@ for (const code of ['42501', '22P02', '57014']) {
       const error = Object.assign(new Error('refused'), { code, severity: 'ERROR' });
       const database = refusing((text) => text.includes('pg_xact_status') && error);
       const handler = t.mock.fn(succeed);
-      spoil(t, pg, 'inbox_claim', statements);
+      spoil(t, pg, 'inbox_claim_guarded(', statements);
       assert.equal(await open(t, database).process(message, handler), 'duplicate');
       assert.equal(handler.mock.callCount(), calls);
     });
@@ -81,14 +81,14 @@ test('an adapter must call the work and wait for it', async (t) => {
 });
 
 test('the last run counts if an adapter repeats the transaction', async (t) => {
-  spoil(t, pg, 'inbox_claim', ['rollback']);
+  spoil(t, pg, 'inbox_claim_guarded(', ['rollback']);
   const twice = (work) => adapter(work).then(() => adapter(work));
   assert.equal(await open(t, twice).process(message, succeed), 'process');
   assert.equal(await open(t, adapter).process(message, assert.fail), 'duplicate');
 });
 
 test('a duplicate of a claim in the same transaction proves nothing', async (t) => {
-  spoil(t, pg, 'inbox_claim', ['rollback']);
+  spoil(t, pg, 'inbox_claim_guarded(', ['rollback']);
   const twice = (work) => adapter((client) => work(client, client).then(() => work(client, client)));
   await assert.rejects(deliver(twice, t.name, message, succeed), /instead of committing/);
 });

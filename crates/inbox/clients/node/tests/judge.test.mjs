@@ -4,7 +4,7 @@ import assert from 'node:assert/strict';
 import { readFileSync } from 'node:fs';
 import { test } from 'node:test';
 import { judge, mustResign } from '../dist/deadlines/judge.js';
-import { callSetup, guardCall, handlerSetup, limitsOf } from '../dist/deadlines/setup.js';
+import { callSetup, limitsOf } from '../dist/deadlines/setup.js';
 
 const table = JSON.parse(readFileSync(new URL('../../../tests/deadlines.json', import.meta.url)));
 const DEADLINE_MS = 35_000;
@@ -37,9 +37,7 @@ for (const {
 
 test('the statements are those of all libraries', () => {
   const limits = limitsOf({});
-  const fill = (text) => text.replaceAll('{S}', '30000').replaceAll('{I}', '62000').replace('{LOCK}', '3000');
-  assert.equal(handlerSetup(limits)[1], fill(table.handler_setup));
-  assert.equal(guardCall(limits), fill(table.guard_call));
+  const fill = (text) => text.replaceAll('{S}', '30000').replace('{LOCK}', '3000');
   assert.equal(callSetup(limits, 3000, true)[1], fill(table.call_setup));
   assert.equal(callSetup(limits, 3000, false)[1], fill(table.call_setup + table.call_without_proof));
 });

@@ -98,6 +98,24 @@ testTimeLimit(process.env.ORM, {
   },
 });
 
+test('a batch is checked after each handler, and commits its claims together', async (t) => {
+  const { Job } = createRequire(import.meta.resolve('postrider'))('./handling/job.js');
+  const { attempt } = new SteppedProcessor(t.name, options).runner;
+  const run = async (ids, handler) => {
+    const jobs = ids.map((id) => new Job(message(id)));
+    return (await attempt.run(jobs, handler)).map(([, { kind }]) => kind);
+  };
+  const spoil = t.mock.fn(async ({ id }, tx) => id === 'b' && query(tx, 'select 1 / 0').catch(() => {}));
+  assert.deepEqual([await run(['a', 'b', 'c'], spoil), spoil.mock.callCount()], [[], 2]);
+  assert.deepEqual(await run(['a', 'b', 'b', 'c'], async () => {}), [
+    'process',
+    'process',
+    'duplicate',
+    'process',
+  ]);
+  assert.deepEqual(await run(['c', 'a'], assert.fail), ['duplicate', 'duplicate']);
+});
+
 test('the proof takes one request, and a transaction if that has reached a standby', async (t) => {
   const small = new pg.Pool({ connectionString, max: 1 });
   t.after(() => small.end());

@@ -69,7 +69,7 @@ test('a failure counts behind a duplicate, but not behind a handler', async (t) 
 
 test('a commit that was a rollback splits a batch', async (t) => {
   await runBatch(t, ['a'], async () => {});
-  spoil(t, pg, 'inbox_claim', ['select 1 / 0']);
+  spoil(t, pg, 'inbox_claim_guarded(', ['select 1 / 0']);
   assert.deepEqual(await runBatch(t, ['a', 'b'], async () => {}), []);
   assert.deepEqual(await runBatch(t, ['a', 'b'], async () => {}), ['a duplicate', 'b process']);
 });

@@ -53,7 +53,7 @@ export function testSpoiledCommits(adapter, { pg, SteppedProcessor, pool }, sour
   for (const { name, statements } of table.spoilers) {
     test(`${name} before the commit is a failed attempt (${adapter})`, async (t) => {
       const processor = open(t);
-      spoil(t, pg, 'inbox_claim', statements);
+      spoil(t, pg, 'inbox_claim_guarded(', statements);
       assert.equal(await processor.process(message, async () => {}), 'deferred');
       const expected = source.database ? /instead of committing/ : /is aborted|committed or rolled back/;
       assert.match(await storedErrors(t), expected);

@@ -36,7 +36,7 @@ def consume(
     prefetch: int | None = None,
     workers: int = 1,
     batch_size: int = 1,
-    batch_wait: float = 0.01,
+    batch_wait: float = 0,
     on_outcome: OnOutcome | None = None,
     stop: threading.Event | None = None,
     retry_for: timedelta | None = None,
@@ -45,9 +45,23 @@ def consume(
 ) -> None:
     """Handles each message of `queue` once, and each aggregate in order, until `stop` is set.
 
+    Pass either `database_url` or an ORM's `database`. `amqp_url` is one URL or a list.
+
+    `handler(message, database)` receives a psycopg connection, or what the ORM's adapter supplies, and
+    neither commits nor rolls back. An exception is a failure of the message. So is returning a coroutine or
+    a generator, because it has not run. The library does not wait for a returned `concurrent.futures.Future`,
+    so the message is acknowledged without that work.
+
+    `SystemExit` and `KeyboardInterrupt` stop the loop without counting a failure, but an exit with a nonzero
+    status counts as a crash. Your own direct subclass of `BaseException` counts as a failure, and also stops
+    the loop.
+
+    `on_outcome(message, outcome, seconds)` is called after each attempt.
+
     A message that fails is stored in the database and retried for `retry_for`, which defaults to three days.
-    Later messages of its aggregate are stored behind it. Up to `batch_size` messages that arrive within
-    `batch_wait` seconds share a transaction. `status` shows whether the loop is consuming.
+    Later messages of its aggregate are stored behind it. Up to `batch_size` messages that have arrived share
+    a transaction, and the first waits `batch_wait` seconds for more. `status` shows whether the loop is
+    consuming.
 
     The first worker is this thread. If its handler exceeds `Limits.handler_timeout`, another thread replaces
     it, but this function cannot return before that call has.

@@ -31,7 +31,15 @@ def emit(
     or a `Transaction`. The payload is encoded as JSON. With `due_at`, which is a time or a duration from
     now, the event is not sent before then. Other keywords set outbox columns, such as `headers` or
     `aggregate_seq`. Inside a handler, `correlation_id` and `causation_id` default to the correlation id and
-    the id of its message.
+    the id of its message. A thread that the handler starts inherits them only if it runs in the handler's
+    `contextvars` context.
+
+    `aggregate_id` can be any object that has a text of its own. The payload can also contain `Decimal`,
+    `UUID`, `datetime`, `date` and `time`. Times become ISO 8601 strings. A `Decimal` becomes a JSON number
+    with all its digits, which `json.loads(body, parse_float=Decimal)` reads back.
+
+    A time in `due_at` needs a time zone, and a duration counts by the database's clock. `headers` is a flat
+    `dict`. A nested value causes a `RuntimeWarning`, and a `ValueError` in the test helpers.
     """
     statement = events.emit(aggregate_type, aggregate_id, event_type, payload, columns | {"due_at": due_at})
     transaction = as_transaction(connection)
@@ -86,7 +94,7 @@ def claim(connection: Any, inbox: Inbox | str, message: Message) -> bool:
     """
     inbox, transaction = as_inbox(inbox), as_transaction(connection)
     sql.require_transaction(transaction.autocommits(), "claim")
-    query, parameters = sql.claim(sql.claim_arguments(inbox, message))
+    query, parameters = sql.claim(inbox, message)
     return sql.should_process(transaction.fetch(on_primary(query), parameters))
 
 

@@ -19,7 +19,10 @@ NOT_TEXT = re.compile("[\0\ud800-\udfff]")
 
 @dataclass(frozen=True)
 class Message:
-    """A delivered message. The inbox identifies it by `id` and compares copies by `body`."""
+    """A delivered message. The inbox identifies it by `id` and compares copies by `body`.
+
+    `expiration` is in milliseconds, and `timestamp` in seconds since the epoch.
+    """
 
     id: str
     body: bytes
@@ -36,7 +39,6 @@ class Message:
     delivery_mode: int | None = None
     priority: int | None = None
     expiration: str | None = None
-    #: Seconds since the epoch.
     timestamp: int | None = None
     user_id: str | None = None
     app_id: str | None = None
@@ -48,9 +50,9 @@ def detached(message: Message) -> Message:
 
 
 def _detached(value: Any) -> Any:
-    if isinstance(value, str | int):
+    if isinstance(value, (str, int, bytes)):
         return value
-    if isinstance(value, Mapping):
+    if isinstance(value, (dict, Mapping)):  # The first test is much faster than the second.
         return {name: _detached(item) for name, item in value.items()}
     if isinstance(value, list):
         return [_detached(item) for item in value]

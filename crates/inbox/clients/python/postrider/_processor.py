@@ -6,7 +6,7 @@ import threading
 import time
 import weakref
 from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
-from contextlib import asynccontextmanager
+from contextlib import AbstractContextManager, asynccontextmanager
 from datetime import timedelta
 from typing import Any, cast
 
@@ -39,6 +39,8 @@ class Processor:
 
     A message that fails is stored, and a thread retries it for `retry_for`, which defaults to three days.
     `queue` says whose retries those are, and defaults to the inbox's source.
+
+    The handler follows the rules of `consume`. After a fork, each process opens its own connections.
 
     Once `stop` is set or the processor is closed, `process` raises `InterruptedError`.
     """
@@ -94,6 +96,8 @@ class Processor:
 
     def process(self, message: Message) -> Outcome:
         """Returns when the message has been handled or stored, and may be acknowledged.
+
+        The result is "process", "duplicate", "stale" or "deferred".
 
         Waits for as long as the database is unusable, because a requeue would use up a delivery. The handler
         runs on the caller's thread, so one that has exceeded its time limit fails when it returns.
@@ -212,7 +216,7 @@ class _Threads(Runtime):
 def _as_async(handler: Handler) -> AnyHandler:
     async def call(message: Message, argument: object) -> object:
         result = handler(message, argument)
-        if inspect.isawaitable(result):
+        if result is not None and inspect.isawaitable(result):
             raise TypeError("the handler is asynchronous and did not run: use postrider.aio")
         return result
 
@@ -246,7 +250,10 @@ class _AwaitableTransaction:
         self._transaction = transaction
         self._accepts_commit = getattr(transaction, "_accepts_commit", False)
         self._single_statements = getattr(transaction, "_single_statements", False)
-        self._has_library_cleanup = has_library_cleanup(transaction)
+
+    @property
+    def _has_library_cleanup(self) -> bool:
+        return has_library_cleanup(self._transaction)
 
     async def fetch(self, query: str, parameters: Sequence[object], setup: Sequence[str] = ()) -> Any:
         return self._transaction.fetch(query, parameters, setup)
@@ -255,7 +262,16 @@ class _AwaitableTransaction:
         return self._transaction.autocommits()
 
     @library_cleanup
-    @asynccontextmanager
-    async def for_handler(self) -> AsyncIterator[Any]:
-        with self._transaction.for_handler() as argument:
-            yield argument
+    def for_handler(self) -> _AwaitableContext:
+        return _AwaitableContext(self._transaction.for_handler())
+
+
+class _AwaitableContext:
+    def __init__(self, context: AbstractContextManager[Any]) -> None:
+        self._context = context
+
+    async def __aenter__(self) -> Any:
+        return self._context.__enter__()
+
+    async def __aexit__(self, *error: Any) -> bool | None:
+        return self._context.__exit__(*error)

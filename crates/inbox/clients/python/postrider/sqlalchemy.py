@@ -14,8 +14,9 @@ from sqlalchemy.exc import InvalidRequestError
 from sqlalchemy.orm import Session, SessionTransaction, scoped_session, sessionmaker
 
 from ._database import current, errors, generators
-from ._database.adapters import ATTEMPT_ENDED, library_cleanup, unexpected
+from ._database.adapters import library_cleanup, unexpected
 from ._database.cursors import ServerCursors
+from ._database.lending import ATTEMPT_ENDED
 from ._database.sqlalchemy_guards import Guard, guard_commits
 from ._model import asks_to_exit
 from ._redaction import redacted

@@ -37,8 +37,6 @@ class Judge(unittest.TestCase):
         def expected(*names: str) -> str:
             return "".join(TABLE[name] for name in names).format(S=30000, I=62000, LOCK=3000)
 
-        self.assertEqual(sql.handler_setup(Limits())[1], expected("handler_setup"))
-        self.assertEqual(sql.guard_call(Limits()), expected("guard_call"))
         self.assertEqual(sql.call_setup(Limits(), 20, 3, True)[1], expected("call_setup"))
         self.assertEqual(
             sql.call_setup(Limits(), 20, 3, False)[1], expected("call_setup", "call_without_proof")

@@ -1,12 +1,10 @@
-"""Compares the reference in the manual with the code. Needs DOCS, the folder of the manual."""
+"""Checks the public API. Ruff's rules for docstrings skip the private modules that define it."""
 
 import dataclasses
 import inspect
-import os
 import re
 import unittest
 from importlib import import_module
-from pathlib import Path
 
 
 def parameters(function):
@@ -43,26 +41,14 @@ def api(module):
     return {entry for name in module.__all__ for entry in entries(name, getattr(module, name))}
 
 
-def documented(heading):
-    """The code spans with which the items of a list begin."""
-    page = Path(os.environ["DOCS"], "api-python.md").read_text()
-    section = page.split(f"\n## `{heading}`\n")[1].split("\n## ")[0]
-    starts = re.findall(r"^ *- ((?:`[^`]+`,?\s*)+):", section, re.MULTILINE)
-    return {" ".join(span.split()) for start in starts for span in re.findall("`([^`]+)`", start)}
-
-
 class Reference(unittest.TestCase):
-    def test_the_reference_lists_exactly_the_public_names_and_signatures(self):
-        for module in ("postrider", "postrider.testing"):
-            self.assertEqual(documented(module), api(module))
-
-    def test_the_adapters_are_listed(self):
-        for module in ("postrider.django", "postrider.sqlalchemy"):
-            members = vars(import_module(module)).items()
-            own = [(name, it) for name, it in members if getattr(it, "__module__", "") == module]
-            self.assertEqual(
-                documented(module), {next(entries(*it)) for it in own if not it[0].startswith("_")}
-            )
+    def test_the_public_functions_and_classes_have_docstrings(self):
+        for module in ("postrider", "postrider.testing", "postrider.aio", "postrider.aio.testing"):
+            for name in import_module(module).__all__:
+                value = getattr(import_module(module), name)
+                if inspect.isfunction(value) or inspect.isclass(value):
+                    # A dataclass without a docstring gets its signature as one.
+                    self.assertNotRegex(value.__doc__ or "", rf"^({name}\(|$)", f"{module}.{name}")
 
     def test_the_asyncio_api_differs_only_as_described(self):
         shared = ("Message", "Inbox", "Limits", "Status", "OnOutcome", r"\w+Error", "Database.release")

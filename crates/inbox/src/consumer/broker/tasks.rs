@@ -10,7 +10,7 @@ use crate::consumer::handling::scheduler::{Delivery, Key};
 /// What the tasks of a session have in common. Each task keeps it, because it can outlast the session.
 pub(crate) struct Tasks {
     runner: Arc<Runner>,
-    /// Set when the session is ending, so that a batch starts no further handler.
+    /// Set when the session is ending, so that a batch rolls back instead of starting a further handler.
     draining: AtomicBool,
 }
 

@@ -24,6 +24,11 @@ pub(crate) trait Driver: Send + Sync {
     /// Opens or borrows a connection.
     fn database(&self) -> Answer<'_, Box<dyn RawConnection>>;
 
+    /// Opens a connection without waiting for a place in the application's pool. It never joins that pool.
+    fn database_outside_pool(&self) -> Answer<'_, Box<dyn RawConnection>> {
+        self.database()
+    }
+
     /// The application's pool, if the connections come from one.
     fn pool(&self) -> Option<&dyn Pool>;
 
@@ -44,9 +49,6 @@ pub(crate) trait RawConnection: Send {
     /// Whether the connection is known to be unusable.
     fn is_broken(&self) -> bool;
 
-    /// Frees the connection's place in the application's pool, but leaves it open. It cannot be used afterwards.
-    fn leave_pool(&mut self) {}
-
     /// Returns the connection to the application's pool, or closes it if there is none.
     fn release(self: Box<Self>) -> BoxFuture<'static, ()>;
 }
@@ -57,8 +59,8 @@ pub(crate) trait RawTransaction: Send {
     fn query<'a>(&'a mut self, statement: &'a str, parameters: &'a Parameters<'a>)
     -> Answer<'a, Option<Row>>;
 
-    /// Runs statements in the simple protocol. Returns the first value, which must be text.
-    fn execute<'a>(&'a mut self, statements: &'a str) -> Answer<'a, Option<String>>;
+    /// Runs statements in the simple protocol.
+    fn execute<'a>(&'a mut self, statements: &'a str) -> Answer<'a, ()>;
 
     /// Runs the statement `check`, and ends the transaction unless that fails. After success, call [`Self::dismiss`].
     fn end<'a>(&'a mut self, check: Option<&'a str>, ending: Ending) -> Answer<'a, ()>;

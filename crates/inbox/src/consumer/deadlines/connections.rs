@@ -22,11 +22,15 @@ pub(crate) const LOCK_WAIT: Duration = Duration::from_secs(3);
 /// The time by which the server gives up a lock before the deadline passes.
 const GRACE: Duration = Duration::from_secs(5);
 
+/// The time by which the server's limit on a handler's transaction exceeds `handle_limit`. A process that is running
+/// thus reaches its own limit first.
+const SERVER_MARGIN: Duration = Duration::from_secs(2);
+
 pub(crate) struct Connections {
     pub(crate) driver: Box<dyn Driver>,
     pub(crate) waits: Waits,
-    pub(super) handle_limit: Duration,
-    /// Held during a question about a ticket, so that all questions together need one connection.
+    handle_limit: Duration,
+    /// Held during a question about a late commit or a slow handler, so that all of them together need one connection.
     pub(super) questions: tokio::sync::Mutex<()>,
     pub(super) workers: usize,
     state: Mutex<State>,
@@ -55,6 +59,11 @@ impl Connections {
     /// How long a claim may wait for a concurrent copy of its message.
     pub(crate) fn claim_wait(&self) -> Duration {
         self.waits.deadline.saturating_sub(GRACE).max(LOCK_WAIT)
+    }
+
+    /// How long the server lets a handler's transaction run one statement, or stay idle.
+    pub(crate) fn server_limit(&self) -> Duration {
+        self.handle_limit + SERVER_MARGIN
     }
 
     /// Returns an idle connection, or gets another from the driver.

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use super::connections::{Connections, LOCK_WAIT};
 use super::judge::Phase;
-use super::transaction::{GUARD, State, Transaction, Usage};
+use super::transaction::{State, Transaction, Usage};
 use crate::consumer::database::driver::{RawConnection, Row};
 use crate::consumer::errors::{BoxError, is_read_only};
 use crate::inbox::Parameters;
@@ -19,9 +19,9 @@ const SHORT_CALL: Duration = Duration::from_secs(20);
 /// Only a commit that has a ticket may wait for a standby, because any other is abandoned at the deadline.
 const LOCAL_COMMIT: &str = "set local synchronous_commit = local;";
 
-/// The time by which the server's limit on a handler's transaction exceeds `handle_limit`. A process that is running
-/// thus reaches its own limit first.
-const SERVER_MARGIN: Duration = Duration::from_secs(2);
+/// An expression that turns `transaction_timeout` off. That setting needs PostgreSQL 17.
+pub(crate) const NO_TRANSACTION_TIMEOUT: &str = "case when current_setting('transaction_timeout', true) <> '0' \
+    then set_config('transaction_timeout', '0', true) end";
 
 /// Whether a commit is the reason for acknowledging a message, and so must reach the synchronous standbys.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -41,6 +41,13 @@ impl Connections {
     pub(crate) async fn borrow(&self) -> Result<Loan<'_>, BoxError> {
         let usage = Usage::new(self);
         let raw = usage.watch.wait(Phase::Starting, self.lend()).await?;
+        Ok(Loan { raw: Some(raw), usage })
+    }
+
+    /// Like [`Self::borrow`], for a caller whose locks the connections of the application's pool may be waiting for.
+    pub(super) async fn borrow_outside_pool(&self) -> Result<Loan<'_>, BoxError> {
+        let usage = Usage::new(self);
+        let raw = usage.watch.wait(Phase::Starting, self.driver.database_outside_pool()).await?;
         Ok(Loan { raw: Some(raw), usage })
     }
 
@@ -89,7 +96,7 @@ impl Loan<'_> {
     ) -> Result<Row, BoxError> {
         // A wait for a lock must end with its own error.
         let statement_limit = self.usage.connections.claim_wait() + Duration::from_secs(1);
-        let mut setup = limits(lock_wait, statement_limit, SHORT_CALL);
+        let mut setup = limits(lock_wait, statement_limit);
         if durability == Durability::Local {
             setup.push_str(LOCAL_COMMIT);
         }
@@ -99,22 +106,29 @@ impl Loan<'_> {
             Err(error) => return Err(transaction.fail(error).await),
         };
         if durability == Durability::Replicated {
-            transaction.keep_ticket(&row)?;
+            transaction.keep_ticket(row.try_get("ticket")?);
         }
         transaction.commit().await.map(|()| row)
     }
 
-    /// Begins a transaction that a handler cannot commit. Its claim has to reset `lock_timeout`.
-    pub(crate) async fn begin_guarded(&mut self, lock_wait: Duration) -> Result<Transaction<'_>, BoxError> {
-        let limit = self.usage.connections.handle_limit + SERVER_MARGIN;
-        self.begin(false, limits(lock_wait, limit, limit) + GUARD).await
+    /// Begins a handler's transaction, whose first query must call `inbox_claim_guarded`.
+    ///
+    /// That function sets the timeouts too, but not for its own statement, and a handler's error would undo them.
+    pub(crate) async fn begin_guarded(&mut self) -> Result<Transaction<'_>, BoxError> {
+        let limit = milliseconds(self.usage.connections.server_limit());
+        let setup = format!(
+            "set local statement_timeout = {limit}; set local idle_in_transaction_session_timeout = {limit}; \
+            savepoint postrider_guard"
+        );
+        self.begin(false, setup).await
     }
 
     /// Resolves [`State::GivenUp`]. If the server still has the transaction, the handler cannot have written outside it,
     /// and another attempt is safe. The question needs another connection, because this one would send the rollback.
     pub(crate) async fn verify(&mut self, state: State) -> State {
-        let Some(raw) = self.raw.as_mut().filter(|_| state == State::GivenUp) else { return state };
-        raw.leave_pool();
+        if state != State::GivenUp {
+            return state;
+        }
         let Some(ticket) = self.usage.ticket() else { return State::Lost };
         match self.usage.connections.is_in_progress(&ticket).await {
             Ok(true) => State::Open,
@@ -150,20 +164,22 @@ impl Drop for Loan<'_> {
     }
 }
 
-/// Returns the statements that start each transaction.
+/// Converts a timeout for PostgreSQL, which takes 0 for no timeout and has 31 bits for the milliseconds.
+pub(crate) fn milliseconds(limit: Duration) -> i32 {
+    limit.as_millis().max(1).try_into().unwrap_or(i32::MAX)
+}
+
+/// Returns the statements that start a transaction without a handler.
 ///
-/// The server ends the session if the process owes it a statement for the time `silence`, or leaves a result unread for
-/// as long. It also ends a running statement soon after the connection is closed. None of this ends a wait for a standby.
-/// Other systems than Linux refuse or log the settings for the socket, and `transaction_timeout` needs PostgreSQL 17.
-fn limits(lock_wait: Duration, statement: Duration, silence: Duration) -> String {
-    // PostgreSQL takes 0 for no timeout, and has 31 bits for the milliseconds.
-    let [lock_wait, statement, silence] =
-        [lock_wait, statement, silence].map(|limit| limit.as_millis().clamp(1, (1 << 31) - 1));
+/// The server ends the session if the process owes it a statement for [`SHORT_CALL`], or leaves a result unread for as
+/// long. It also ends a running statement soon after the connection is closed. None of this ends a wait for a standby.
+/// Other systems than Linux refuse or log the settings for the socket.
+fn limits(lock_wait: Duration, statement: Duration) -> String {
+    let [lock_wait, statement, silence] = [lock_wait, statement, SHORT_CALL].map(milliseconds);
     format!(
         "set local lock_timeout = {lock_wait}; set local statement_timeout = {statement}; \
         set local idle_in_transaction_session_timeout = {silence}; set local postrider.any_isolation = on; \
-        select case when current_setting('transaction_timeout', true) <> '0' \
-            then set_config('transaction_timeout', '0', true) end, \
+        select {NO_TRANSACTION_TIMEOUT}, \
         case when version() like '%linux%' then concat(set_config('tcp_user_timeout', '{silence}', true), \
             set_config('client_connection_check_interval', '1000', true)) end;"
     )

@@ -5,11 +5,13 @@
 
 use std::time::Duration;
 
+use futures_util::TryFutureExt as _;
 use tokio::time::sleep;
 use tokio_postgres::types::Type;
 
 use super::connections::Connections;
 use crate::consumer::database::driver::Answer;
+use crate::consumer::errors::BoxError;
 
 /// Changes at every start of the server. From PostgreSQL 15, it also changes at every recovery from a crash.
 macro_rules! server_run {
@@ -36,14 +38,18 @@ const QUESTION: &str = concat!(
 const INTERVAL: Duration = Duration::from_secs(2);
 
 impl Connections {
-    /// Asks whether the server still has this transaction.
-    pub(crate) fn is_in_progress<'a>(&'a self, ticket: &'a str) -> Answer<'a, bool> {
-        self.ask(ticket, "is_in_progress")
+    /// Asks whether the server still has a transaction that the caller keeps open until the answer arrives.
+    ///
+    /// Every connection of the application's pool may be waiting for that transaction's locks. The question therefore
+    /// waits neither for the pool nor for the other questions, which use the pool, unless it cannot connect.
+    pub(super) async fn is_in_progress(&self, ticket: &str) -> Result<bool, BoxError> {
+        let mut loan = self.borrow_outside_pool().or_else(|_| self.borrow()).await?;
+        loan.call(QUESTION, &[(&ticket, Type::TEXT)]).await?.try_get("is_in_progress")
     }
 
     /// Completes when the server has answered that this transaction is over. An error proves nothing.
     pub(crate) async fn wait_until_ended(&self, ticket: &str) {
-        while self.is_in_progress(ticket).await.unwrap_or(true) {
+        while self.ask(ticket, "is_in_progress").await.unwrap_or(true) {
             sleep(INTERVAL).await;
         }
     }

@@ -1,4 +1,7 @@
 //! The consumer's transactions. Each of the library's waits in them has a deadline.
+//!
+//! A handler's transaction has a cursor and a savepoint with the name `postrider_guard`. A commit fails until the cursor
+//! is closed. Both exist only in the consumer's transaction, so they also reveal that a handler has replaced it.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, PoisonError};
@@ -16,11 +19,6 @@ use crate::consumer::event::Event;
 use crate::consumer::handle_error::HandleError;
 use crate::inbox::Parameters;
 use crate::routing::on_primary;
-
-/// A commit runs the query of a held cursor, and this one fails. The cursor and the savepoint exist only in the
-/// consumer's transaction, so they also reveal that a handler has replaced it.
-pub(crate) const GUARD: &str = "declare postrider_guard cursor with hold
-    for select current_setting('postrider: a handler must not commit'); savepoint postrider_guard";
 
 const GIVEN_UP: &str =
     "sqlx has rolled the transaction back, because a nested `begin` failed or was cancelled";
@@ -116,15 +114,14 @@ impl<'a> Transaction<'a> {
         Ok(self.query(statement, parameters).await?.ok_or("the inbox has returned no row")?)
     }
 
-    /// Runs statements without parameters, and returns the first value.
-    pub(crate) async fn execute(&mut self, statements: &str) -> Result<Option<String>, BoxError> {
-        self.usage.wait(Phase::Library, self.raw.execute(&on_primary(statements))).await
+    /// Runs statements that have no parameters and return no rows.
+    pub(crate) async fn execute(&mut self, statements: &str) -> Result<(), BoxError> {
+        self.usage.wait(Phase::Library, self.raw.execute(statements)).await
     }
 
-    /// Reads the column [`TICKET`](super::ticket::TICKET), with which the commit may outlast the deadline.
-    pub(crate) fn keep_ticket(&self, row: &Row) -> Result<(), BoxError> {
-        self.usage.set_ticket(Some(row.try_get("ticket")?));
-        Ok(())
+    /// Stores the transaction's [ticket](super::ticket), with which the commit may outlast the deadline.
+    pub(crate) fn keep_ticket(&self, ticket: &str) {
+        self.usage.set_ticket(Some(ticket.to_owned()));
     }
 
     /// Calls the handler. The caller limits its time.

@@ -1,8 +1,10 @@
 //! Handles several messages in one transaction.
 //!
-//! Each message is claimed just before its handler runs, so a batch can commit early: at a shutdown, after
-//! `handle_limit`, or before a message that cannot be handled now. After a failure it is rolled back, and the
-//! messages that it has reached are handled singly.
+//! The first message is claimed like a single one. One statement then claims the others, up to the first that cannot be
+//! handled now. The claims precede the handlers, so a batch either handles all its claimed messages or is rolled back.
+//!
+//! If a handler fails, its message is handled singly, and the others form batches again. After any other failure, the
+//! messages that the batch has reached are handled singly.
 //!
 //! The step of the message that has failed waits until the earlier messages of its aggregate are done. Those were
 //! rolled back with it, and it would overtake them if it were stored first or became the baseline.
@@ -14,7 +16,7 @@ use std::time::Duration;
 use tokio::time::{Instant, timeout};
 
 use super::attempt::{Attempts, after_handler};
-use super::claim::{Claimed, Claims, check_claims, claim_next};
+use super::claim::{Claimed, Claims};
 use super::decider::Decider;
 use super::gate::Gate;
 use super::result::StepResult;
@@ -23,14 +25,17 @@ use crate::consumer::Settings;
 use crate::consumer::deadlines::connections::Connections;
 use crate::consumer::deadlines::loan::Loan;
 use crate::consumer::deadlines::transaction::{State, Transaction};
-use crate::consumer::errors::{BoxError, describe, is_conflict, is_invalid, sqlstate};
+use crate::consumer::errors::{BoxError, describe, is_conflict, is_disconnect, is_invalid, sqlstate};
 use crate::consumer::handle_error::HandleError;
 use crate::consumer::outcome::Outcome;
-use crate::inbox::Verdict;
 
 /// For how long batches take turns after one of them had a conflict. Concurrent batches that update the same rows
 /// would deadlock again and again.
 const TURNS: Duration = Duration::from_secs(30);
+
+/// Fails if the handler before it has ended or aborted the transaction, so that the next one cannot write outside it. It
+/// also fails after a rollback to the savepoint of an earlier handler, which sqlx sends if a nested commit is cancelled.
+const CHECK: &str = "move postrider_batch";
 
 /// What a batch has achieved.
 #[derive(Clone, Copy, Debug)]
@@ -74,11 +79,13 @@ impl Batcher {
     }
 
     pub(crate) async fn work_on(&self, batch: &mut [Delivery], draining: &AtomicBool) -> BatchEnd {
-        batch[0].batchable = false;
         let mut outcomes = Vec::new();
         let Err(error) = self.try_batch(batch, draining, &mut outcomes).await else {
             return BatchEnd::Committed(outcomes.len());
         };
+        for delivery in &mut batch[..outcomes.len().max(1)] {
+            delivery.batchable = false;
+        }
         tracing::warn!("a batch failed, so its messages are handled singly: {}", describe(&*error));
         if is_conflict(&*error) {
             self.take_turns();
@@ -89,7 +96,7 @@ impl Batcher {
         BatchEnd::Committed(0)
     }
 
-    /// On success, leaves the outcomes of the committed messages in `outcomes`.
+    /// Leaves the outcomes of the committed messages in `outcomes`, or after an error those of the messages reached.
     async fn try_batch(
         &self,
         batch: &mut [Delivery],
@@ -108,16 +115,22 @@ impl Batcher {
             let (index, state) = (outcomes.len() - 1, loan.verify(state).await);
             let result = after_handler(&error, state, self.settings.handle_limit);
             let handlers = outcomes.iter().filter(|outcome| **outcome == Outcome::Process).count();
-            if !failure_counts(handlers, state, &result) {
-                return Err(error.into());
+            let failed = &mut batch[index];
+            failed.batchable = false;
+            if failure_counts(handlers, state, &result) {
+                if matches!(result, StepResult::Conflict(_)) {
+                    self.take_turns();
+                }
+                // The step is performed in the message's own turn. It would otherwise overtake the earlier messages of
+                // its aggregate, which were rolled back with it.
+                failed.job.duration = share;
+                self.decider.decide(&mut failed.job, &result);
+            } else {
+                tracing::warn!(
+                    "a handler failed in a batch, so its message is handled singly: {}",
+                    describe(&error)
+                );
             }
-            if matches!(result, StepResult::Conflict(_)) {
-                self.take_turns();
-            }
-            // The step is performed in the message's own turn. It would otherwise overtake the earlier messages of its
-            // aggregate, which were rolled back with it.
-            batch[index].job.duration = share;
-            self.decider.decide(&mut batch[index].job, &result);
             outcomes.clear();
         }
         for (delivery, outcome) in batch.iter_mut().zip(outcomes) {
@@ -127,8 +140,8 @@ impl Batcher {
         Ok(())
     }
 
-    /// Claims, handles and commits, and adds an outcome for each claim. Returns the failure of the last claimed
-    /// message's handler, if any. An error cannot be attributed to one message.
+    /// Claims, handles and commits, and adds an outcome for each message that it reaches. Returns the failure of the
+    /// last one's handler, if any. An error cannot be attributed to one message.
     async fn attempt_batch(
         &self,
         batch: &mut [Delivery],
@@ -136,78 +149,62 @@ impl Batcher {
         loan: &mut Loan<'_>,
         outcomes: &mut Vec<Outcome>,
     ) -> Result<Option<(HandleError, State)>, BoxError> {
-        let limit = self.settings.handle_limit;
-        let started = Instant::now();
-        let take_turn = started < *self.turns_until.lock().unwrap_or_else(PoisonError::into_inner);
-        let events: Vec<_> = batch.iter().map(|delivery| Arc::clone(&delivery.job.event)).collect();
-        let claims: Vec<_> = events.iter().map(|event| self.claims.for_delivery(event)).collect();
-        let (mut transaction, mut claimed) = self.claims.begin(loan, &claims[0], take_turn).await?;
-        if let Err(error) = timeout(limit, self.claims.declare(&mut transaction, &claims[1..])).await? {
-            // Any of the messages may have an id that the database cannot store.
-            for delivery in batch {
-                delivery.batchable = false;
+        let take_turn = Instant::now() < *self.turns_until.lock().unwrap_or_else(PoisonError::into_inner);
+        let claim = self.claims.for_delivery(&batch[0].job.event);
+        let (mut transaction, claimed) = self.claims.begin(loan, &claim, take_turn).await?;
+        let Some(first) = claimed.outcome() else {
+            transaction.abort().await;
+            batch[0].batchable = false;
+            if claimed == Claimed::Defer {
+                self.decider.decide(&mut batch[0].job, &StepResult::Behind);
             }
-            return Err(transaction.fail(error).await);
-        }
-        let mut fetched = 0;
-        for (index, delivery) in batch.iter_mut().enumerate() {
-            let event = &delivery.job.event;
-            if draining.load(Ordering::Relaxed) || (index > 0 && started.elapsed() >= limit) {
-                if index == 0 {
-                    transaction.abort().await;
-                    return Ok(None);
-                }
-                break;
+            return Ok(None);
+        };
+        let events: Vec<_> = batch.iter().map(|delivery| &*delivery.job.event).collect();
+        let others = match self.claims.claim_others(&mut transaction, &events[1..]).await {
+            Ok(others) => others,
+            Err(error) => {
+                // Any of the messages may have an id that the database cannot store, so all count as reached.
+                outcomes.resize(batch.len(), Outcome::Process);
+                return Err(transaction.fail(error).await);
             }
-            if index > 0 {
-                delivery.batchable = false;
-                fetched += 1;
-                claimed = match timeout(self.claims.claim_wait(), claim_next(&mut transaction)).await? {
-                    Ok(next) => next,
-                    Err(error) => return self.roll_back(transaction, error).await.map(Some),
-                };
-            }
-            let Claimed::Verdict(verdict) = claimed else {
-                self.decider.decide(&mut delivery.job, &StepResult::Behind);
-                break;
-            };
-            outcomes.push(match verdict {
-                Verdict::Process => Outcome::Process,
-                Verdict::Duplicate => Outcome::Duplicate,
-                Verdict::Stale => Outcome::Stale,
-                Verdict::Early | Verdict::Mismatch => break,
-            });
-            if verdict != Verdict::Process {
+        };
+        for (event, outcome) in events.into_iter().zip([first].into_iter().chain(others)) {
+            outcomes.push(outcome);
+            if outcome != Outcome::Process {
                 continue;
+            }
+            if draining.load(Ordering::Relaxed) {
+                transaction.abort().await;
+                outcomes.clear();
+                return Ok(None);
             }
             match self.attempts.call_handler(event, &mut transaction).await {
                 Ok(Ok(())) => {}
                 Ok(Err(error)) => return Ok(Some((error, self.roll_back_in_time(transaction).await?))),
                 Err(too_slow) => return Ok(Some((HandleError::transient(too_slow), State::TimedOut))),
             }
-        }
-        if let Err(error) = check_claims(&mut transaction, fetched).await {
-            return self.roll_back(transaction, error).await.map(Some);
-        }
-        match transaction.commit_guarded().await {
-            Ok(()) => Ok(None),
-            Err((error, state)) if is_guard_error(&*error) && outcomes.last() == Some(&Outcome::Process) => {
-                Ok(Some((HandleError::Transient(error), state)))
+            // The check has to wait for any statement that the handler has left running.
+            if let Err(error) = timeout(self.claims.claim_wait(), transaction.execute(CHECK)).await? {
+                return self.after_check(transaction, error).await.map(Some);
             }
-            Err((error, _)) => Err(error),
         }
+        transaction.commit_guarded().await.map(|()| None).map_err(|(error, _)| error)
     }
 
-    /// Rolls back because a statement after a handler has failed. Returns that handler's failure if it is the cause.
-    async fn roll_back(
+    /// Rolls back because the check after a handler has failed. Returns that handler's failure if it is the cause.
+    async fn after_check(
         &self,
         transaction: Transaction<'_>,
         error: BoxError,
     ) -> Result<(HandleError, State), BoxError> {
-        if !is_guard_error(&*error) {
-            return Err(transaction.fail(error).await);
-        }
-        Ok((HandleError::transient(error), self.roll_back_in_time(transaction).await?))
+        let state = match sqlstate(&*error) {
+            // The transaction has failed, or the cursor is missing.
+            "25P02" | "34000" => self.roll_back_in_time(transaction).await?,
+            _ if is_disconnect(&*error) => State::Lost,
+            _ => return Err(transaction.fail(error).await),
+        };
+        Ok((HandleError::transient(error), state))
     }
 
     async fn roll_back_in_time(&self, transaction: Transaction<'_>) -> Result<State, BoxError> {
@@ -217,11 +214,6 @@ impl Batcher {
     fn take_turns(&self) {
         *self.turns_until.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now() + TURNS;
     }
-}
-
-/// Whether a statement failed because the preceding handler has broken or ended the transaction.
-fn is_guard_error(error: &(dyn std::error::Error + 'static)) -> bool {
-    matches!(sqlstate(error), "25P02" | "34000")
 }
 
 /// Whether the failure of the last of so many handlers is its message's result. Otherwise an earlier handler may have

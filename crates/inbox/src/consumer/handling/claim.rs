@@ -1,33 +1,25 @@
 //! The consumer's claims, which also ask whether the aggregate has deferred messages.
 
+use std::fmt::Write as _;
 use std::sync::Arc;
 use std::time::Duration;
 
+use serde_json::{Value, json};
 use tokio_postgres::types::Type;
 
 use super::job::Taken;
 use crate::consumer::Settings;
 use crate::consumer::deadlines::connections::Connections;
-use crate::consumer::deadlines::loan::Loan;
-use crate::consumer::deadlines::ticket::TICKET;
+use crate::consumer::deadlines::loan::{Loan, NO_TRANSACTION_TIMEOUT, milliseconds};
 use crate::consumer::deadlines::transaction::Transaction;
 use crate::consumer::errors::BoxError;
 use crate::consumer::event::Event;
+use crate::consumer::outcome::Outcome;
 use crate::consumer::telemetry::status::Health;
 use crate::error::Error;
 use crate::inbox::{Inbox, Parameters, Verdict, content_sha256};
 
-/// The parameters are those of `inbox_claim`, the number of a deferred message, the queue, and whether a retry must not
-/// run beside any delivery of that queue.
-const CLAIM: &str = "select postrider.inbox_claim_from($9, $10, $1, $2, $3, null, $4, $5, $6, $7, $8)";
-
-/// Refuses an inbox before version 12, which added this function. The server resolves the name when it parses a
-/// statement, so nothing runs on such an inbox.
-pub(super) const SUPPORTED_INBOX: &str = "where 'postrider.inbox_rename_queue'::regproc is not null";
-
-/// Adds one character to a setting for each claim. A rollback to a savepoint undoes that together with the claim.
-const COUNT_CLAIM: &str =
-    "set_config('postrider.claims', concat(current_setting('postrider.claims', true), '.'), true) <> ''";
+const UNEXPECTED_ANSWER: &str = "the inbox has given an unexpected answer to a claim";
 
 /// The identity under which a message is claimed.
 #[derive(Debug, Default)]
@@ -53,6 +45,27 @@ impl Claimed {
     pub(crate) fn parse(word: &str) -> Result<Self, Error> {
         if word == "defer" { Ok(Self::Defer) } else { Verdict::parse(word).map(Self::Verdict) }
     }
+
+    /// Returns the message's outcome if the transaction commits, or `None` if the claim was refused.
+    pub(crate) fn outcome(self) -> Option<Outcome> {
+        match self {
+            Self::Verdict(Verdict::Process) => Some(Outcome::Process),
+            Self::Verdict(Verdict::Duplicate) => Some(Outcome::Duplicate),
+            Self::Verdict(Verdict::Stale) => Some(Outcome::Stale),
+            Self::Verdict(Verdict::Early | Verdict::Mismatch) | Self::Defer => None,
+        }
+    }
+}
+
+/// What the first claim of a transaction waits for.
+#[derive(Clone, Copy)]
+struct Waits {
+    /// The limit on each wait for a lock.
+    lock: Duration,
+    /// Whether retries and deliveries of the queue exclude each other.
+    for_retries: bool,
+    /// Whether it waits for the consumer's other transactions that have this set.
+    for_turn: bool,
 }
 
 /// Claims messages in a consumer's inbox.
@@ -88,11 +101,9 @@ impl Claims {
     pub(crate) async fn try_claim(&self, loan: &mut Loan<'_>, lock_wait: Duration) -> Result<(), BoxError> {
         let id = format!("postrider-inbox: no message {:016x}", fastrand::u64(..));
         let claim = Claim { id: &id, ..Claim::default() };
-        let mut transaction = loan.begin_guarded(lock_wait).await?;
-        match claim.make(&self.inbox, &self.settings.queue, false, &mut transaction).await {
-            Ok(_) => transaction.roll_back().await,
-            Err(error) => Err(transaction.fail(error).await),
-        }
+        let (transaction, _) =
+            self.open(loan, &claim, Waits { lock: lock_wait, for_retries: false, for_turn: false }).await?;
+        transaction.roll_back().await
     }
 
     /// How long a claim may wait for a concurrent copy of its message.
@@ -109,23 +120,9 @@ impl Claims {
         claim: &Claim<'_>,
         take_turn: bool,
     ) -> Result<(Transaction<'a>, Claimed), BoxError> {
-        let mut transaction = loan.begin_guarded(self.claim_wait()).await?;
-        if take_turn {
-            let call = "select pg_advisory_xact_lock(1886352245, hashtext(encode($1, 'hex')))::text";
-            if let Err(error) =
-                transaction.query(call, &[(&self.inbox.consumer().as_bytes(), Type::BYTEA)]).await
-            {
-                return Err(transaction.fail(error).await);
-            }
-        }
-        match claim.make(&self.inbox, &self.settings.queue, self.settings.is_serial(), &mut transaction).await
-        {
-            Ok(claimed) => {
-                self.health.note_claim(claim.taken.is_some());
-                Ok((transaction, claimed))
-            }
-            Err(error) => Err(transaction.fail(error).await),
-        }
+        let waits =
+            Waits { lock: self.claim_wait(), for_retries: self.settings.is_serial(), for_turn: take_turn };
+        self.open(loan, claim, waits).await.inspect(|_| self.health.note_claim(claim.taken.is_some()))
     }
 
     /// Returns the claim for a message that the broker has delivered.
@@ -140,35 +137,71 @@ impl Claims {
         Claim { id: &event.message_id, source: "", body: &event.body, aggregate, seq, taken: None }
     }
 
-    /// Prepares the claims of a batch. Each is made only when it is fetched from the cursor `postrider_claims`.
-    pub(crate) async fn declare(
+    /// Claims the messages that follow the first of a batch, in one statement. The outcomes end before the first message
+    /// that needs a transaction of its own. The caller must handle all that are claimed, or roll back.
+    pub(crate) async fn claim_others(
         &self,
         transaction: &mut Transaction<'_>,
-        claims: &[Claim<'_>],
-    ) -> Result<(), BoxError> {
-        let call = format!(
-            "declare postrider_claims no scroll cursor for
-            select postrider.inbox_claim_from($8, $9, $1, id, source, null, aggregate, seq, $2, hash)
-            from unnest($3, $4, $5, $6, $7) as message (id, source, aggregate, seq, hash)
-            where {COUNT_CLAIM}"
-        );
-        let (ids, sources): (Vec<_>, Vec<_>) = claims.iter().map(|it| (it.id, it.source)).unzip();
-        let (aggregates, seqs): (Vec<_>, Vec<_>) =
-            claims.iter().map(|it| (it.aggregate.as_deref(), it.seq)).unzip();
-        let hashes: Vec<_> = claims.iter().map(|it| content_sha256(it.body).to_vec()).collect();
+        events: &[&Event],
+    ) -> Result<Vec<Outcome>, BoxError> {
+        let messages =
+            events.iter().map(|event| self.for_delivery(event).to_json()).collect::<Value>().to_string();
         let parameters: &Parameters<'_> = &[
-            (&self.inbox.consumer(), Type::TEXT),
-            (&self.inbox.start_at_one, Type::BOOL),
-            (&ids, Type::TEXT_ARRAY),
-            (&sources, Type::TEXT_ARRAY),
-            (&aggregates, Type::TEXT_ARRAY),
-            (&seqs, Type::INT8_ARRAY),
-            (&hashes, Type::BYTEA_ARRAY),
             (&self.settings.queue, Type::TEXT),
             (&self.settings.is_serial(), Type::BOOL),
+            (&self.inbox.consumer(), Type::TEXT),
+            (&self.inbox.start_at_one, Type::BOOL),
+            (&messages, Type::TEXT),
         ];
-        transaction.query(&call, parameters).await?;
-        Ok(())
+        let call = "select postrider.inbox_claim_batch($1, $2, $3, '', $4, $5) as verdicts";
+        let row = transaction.query_one(call, parameters).await?;
+        let verdicts = row.try_get::<&str>("verdicts")?.split_whitespace();
+        verdicts.map(|word| Ok(Claimed::parse(word)?.outcome().ok_or(UNEXPECTED_ANSWER)?)).collect()
+    }
+
+    async fn open<'a>(
+        &self,
+        loan: &'a mut Loan<'_>,
+        claim: &Claim<'_>,
+        waits: Waits,
+    ) -> Result<(Transaction<'a>, Claimed), BoxError> {
+        let mut transaction = loan.begin_guarded().await?;
+        match self.claim_first(&mut transaction, claim, waits).await {
+            Ok(claimed) => Ok((transaction, claimed)),
+            Err(error) => Err(transaction.fail(error).await),
+        }
+    }
+
+    /// Sets the transaction's timeouts, declares its guard, claims a message and fetches the ticket, in one statement.
+    async fn claim_first(
+        &self,
+        transaction: &mut Transaction<'_>,
+        claim: &Claim<'_>,
+        waits: Waits,
+    ) -> Result<Claimed, BoxError> {
+        let parameters: &Parameters<'_> = &[
+            (&self.settings.queue, Type::TEXT),
+            (&waits.for_retries, Type::BOOL),
+            (&self.inbox.consumer(), Type::TEXT),
+            (&claim.source, Type::TEXT),
+            (&self.inbox.start_at_one, Type::BOOL),
+            (&claim.id, Type::TEXT),
+            (&claim.hash(), Type::TEXT),
+            (&claim.aggregate, Type::TEXT),
+            (&claim.seq, Type::INT8),
+            (&claim.taken, Type::INT8),
+            (&waits.for_turn, Type::BOOL),
+            (&milliseconds(waits.lock), Type::INT4),
+            (&milliseconds(self.connections.server_limit()), Type::INT4),
+        ];
+        let call = format!(
+            "select {NO_TRANSACTION_TIMEOUT}, \
+            postrider.inbox_claim_guarded($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $13) as answer"
+        );
+        let row = transaction.query_one(&call, parameters).await?;
+        let (verdict, ticket) = row.try_get::<&str>("answer")?.split_once('@').ok_or(UNEXPECTED_ANSWER)?;
+        transaction.keep_ticket(ticket);
+        Ok(Claimed::parse(verdict)?)
     }
 }
 
@@ -179,52 +212,16 @@ impl<'a> Claim<'a> {
         Self { id, source, body, aggregate: aggregate.clone(), seq: *seq, taken: Some(*number) }
     }
 
-    /// Makes the claim in one round trip, and then lifts the limit on its wait.
-    async fn make(
-        &self,
-        inbox: &Inbox,
-        queue: &str,
-        serial: bool,
-        transaction: &mut Transaction<'_>,
-    ) -> Result<Claimed, BoxError> {
-        let hash = content_sha256(self.body);
-        let parameters: &Parameters<'_> = &[
-            (&inbox.consumer(), Type::TEXT),
-            (&self.id, Type::TEXT),
-            (&self.source, Type::TEXT),
-            (&self.aggregate, Type::TEXT),
-            (&self.seq, Type::INT8),
-            (&inbox.start_at_one, Type::BOOL),
-            (&hash.as_slice(), Type::BYTEA),
-            (&self.taken, Type::INT8),
-            (&queue, Type::TEXT),
-            (&serial, Type::BOOL),
-        ];
-        let call =
-            format!("{CLAIM} as verdict, {TICKET}, set_config('lock_timeout', '0', true) {SUPPORTED_INBOX}");
-        let row = transaction.query_one(&call, parameters).await?;
-        transaction.keep_ticket(&row)?;
-        Ok(Claimed::parse(row.try_get("verdict")?)?)
+    /// Returns the hash of the body in hexadecimal.
+    fn hash(&self) -> String {
+        content_sha256(self.body).iter().fold(String::with_capacity(64), |mut text, byte| {
+            write!(text, "{byte:02x}").expect("a string accepts any text");
+            text
+        })
     }
-}
 
-/// Makes the next claim that [`Claims::declare`] prepared. Like the guard, its cursor exists only in the
-/// consumer's transaction, so the claim fails if a handler has ended that.
-pub(crate) async fn claim_next(transaction: &mut Transaction<'_>) -> Result<Claimed, BoxError> {
-    Ok(Claimed::parse(&transaction.execute("fetch postrider_claims").await?.unwrap_or_default())?)
-}
-
-/// Fails if one of the `fetched` claims has been undone. That happens when a handler rolls back to a savepoint that an
-/// earlier handler has left, as sqlx does if the commit of a nested transaction is cancelled.
-///
-/// The check passes if a handler has ended the whole transaction, because the guard reports that.
-pub(crate) async fn check_claims(transaction: &mut Transaction<'_>, fetched: usize) -> Result<(), BoxError> {
-    if fetched == 0 {
-        return Ok(());
+    /// Returns the form that `inbox_claim_batch` takes.
+    fn to_json(&self) -> Value {
+        json!({"id": self.id, "hash": self.hash(), "aggregate": self.aggregate, "seq": self.seq})
     }
-    let check = format!(
-        "select count(current_setting('postrider: a handler has rolled back the claim of a message'))::text
-        from pg_cursors where name = 'postrider_claims' and length(current_setting('postrider.claims', true)) <> {fetched}"
-    );
-    transaction.execute(&check).await.map(drop)
 }

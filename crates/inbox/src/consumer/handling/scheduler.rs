@@ -36,7 +36,7 @@ pub(crate) struct Delivery {
     pub(crate) job: Job,
     /// When the message was received.
     pub(crate) since: Instant,
-    /// Whether the message may join a batch. That ends when a transaction reaches it.
+    /// Whether the message may join a batch. That ends when its claim is refused, or it may have made a batch fail.
     pub(crate) batchable: bool,
     /// Whether it was left over from a batch, so that it does not wait for another to fill.
     pub(crate) left_over: bool,

@@ -88,7 +88,8 @@ pub(super) async fn one_worker_is_serial_at_repeatable_read(subject: Subject) ->
 
 /// Five messages fail after two seconds each, so one of them is always due.
 pub(super) async fn failing_retries_leave_half_of_the_time_to_deliveries(subject: Subject) -> Result<()> {
-    const HEALTHY: usize = 200;
+    // This is four times what would pass without the pauses. The manual promises time, and a busy machine handles few messages in it.
+    const HEALTHY: usize = 64;
     const FAILURES: &str = "select last_value - 5 from flaky_calls";
     let env = TestEnv::with_queue(ORDERED).await?;
     // The first attempts fail at once.

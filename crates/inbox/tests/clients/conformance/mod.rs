@@ -1,6 +1,7 @@
 //! The behaviour that every consumer loop must have. Each scenario is written once and takes the loop to test.
 
 mod acknowledgements;
+mod batches;
 mod catching_up;
 mod crashes;
 mod deep_header;
@@ -128,6 +129,10 @@ side_by_side! {
     handlers::a_second_broker_url_works,
     handlers::an_error_leaves_no_row_data_in_the_log_or_the_inbox,
     round_trips::a_message_needs_two_round_trips_besides_its_handler,
+    round_trips::a_batch_needs_one_more_claim,
+    batches::batches_survive_a_failure_at_each_place,
+    batches::batches_handle_copies_once,
+    batches::batches_keep_the_events_of_an_aggregate_in_order,
     workers::faults_have_the_same_results_in_every_mode,
     workers::faults_have_the_same_results_in_every_mode_through_a_pooler,
     workers::real_conflicts_cost_no_attempt,

@@ -34,11 +34,13 @@ pub(super) async fn the_status_says_why_a_loop_is_not_consuming(subject: Subject
     second.wait_logged("reconnected").await
 }
 
-/// This inbox lacks `inbox_deferred.sql`.
+/// The inbox of the latest release lacks the functions with which the loops claim.
 pub(super) async fn an_old_inbox_is_refused_until_it_is_upgraded(subject: Subject) -> Result<()> {
     let env = TestEnv::new().await?;
     env.execute("drop schema postrider cascade").await?;
-    env.admin.batch_execute(&file_at(COMMIT, "sql/inbox.sql")?).await?;
+    for file in ["sql/inbox.sql", "sql/inbox_deferred.sql"] {
+        env.admin.batch_execute(&file_at(COMMIT, file)?).await?;
+    }
     env.send([message("E-1")]).await?;
     let consumer = subject.start(&env).await?;
     let status = consumer.wait_status("database").await?;

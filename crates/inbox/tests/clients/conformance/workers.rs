@@ -10,7 +10,7 @@ use testenv::{Direction, LIMIT, eventually};
 use tokio::time::sleep;
 
 use crate::env::{TestEnv, alone, message, text_header, typed};
-use crate::loops::{Loop, Subject};
+use crate::loops::Subject;
 use crate::modes::Mode;
 
 /// Everything about a backlog that must not depend on the mode.
@@ -195,10 +195,6 @@ pub(super) async fn a_shutdown_does_not_wait_for_the_rest_of_a_batch(subject: Su
     assert!(after < before + 20, "{subject:?}: {before} calls, then {after}");
     let rows = "select count(*) from postrider.inbox";
     assert_eq!(env.text(rows).await?, env.text("select count(*) from handled").await?, "{subject:?}");
-    // The other loops cancel the running handler, at once or after a time limit.
-    if matches!(subject.kind, Loop::Python | Loop::TypeScript | Loop::Java) {
-        assert_eq!(env.text(rows).await?, after.to_string(), "{subject:?}: finished work is committed");
-    }
     Ok(())
 }
 

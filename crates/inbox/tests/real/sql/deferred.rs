@@ -66,7 +66,8 @@ async fn a_role_for_backups_can_read_the_tables_that_an_upgrade_adds() -> Result
             count(*) filter (where has_table_privilege('{operator}', 'postrider.' || tablename, 'select'))
          from pg_tables where schemaname = 'postrider'"
     );
-    assert_eq!(text(&sql, &readable).await?, "true 2");
+    // Every role may read inbox_outbox.
+    assert_eq!(text(&sql, &readable).await?, "true 3");
     Ok(())
 }
 

@@ -8,10 +8,11 @@ use tokio_postgres::error::SqlState;
 const SETTING: &str = "default_transaction_read_only";
 const CLAIM: &str = "inbox_claim('worker', 'E-1')";
 /// The consumers' calls that write.
-const CALLS: [&str; 10] = [
+const CALLS: [&str; 11] = [
     CLAIM,
     "inbox_claim('worker', 'E-1', aggregate => 'order/1', seq => 1)",
     "inbox_claim_in_order('worker', 'E-1')",
+    "inbox_claim_guarded('q', false, 'worker', '', false, 'E-1', repeat('ab', 32), null, null, null, false, 0, 0, 0)",
     "inbox_record_failure('worker', 'E-1', 'no paper')",
     "inbox_start_in_order('worker', 'E-1', 'order/1')",
     "inbox_defer('worker', 'E-1', 'body', '{}', '1 day', 'failed')",

@@ -1,5 +1,6 @@
 //! The SQL functions of the inbox and their Rust wrappers.
 
+mod batches;
 mod concurrent_claims;
 mod deduplication;
 mod deferred;

@@ -34,6 +34,8 @@ pub(crate) struct Conditions {
     pub(crate) recent: Option<String>,
     /// The expression [`Deletable::time_us`], or null.
     pub(crate) pruning_us: String,
+    /// An expression for the time that [`Selection::sent_since`] compares.
+    pub(crate) sent: String,
 }
 
 /// Returns the server's time if it records commit times.
@@ -81,13 +83,14 @@ impl Selection<'_> {
         let pruning_us = deletable.map_or("null::bigint", |rows| &rows.time_us).to_owned();
         let others = terms.join(" and ");
         let Some(is_settled) = default_until.map(is_before) else {
-            return Conditions { selected: others, recent: None, pruning_us };
+            return Conditions { selected: others, recent: None, pruning_us, sent };
         };
         let recent = format!("{others} and not ({is_settled}) and ({due} <= now()) is not false");
         Conditions {
             selected: format!("{others} and {is_settled}"),
             recent: outbox.time().map(|_| recent),
             pruning_us,
+            sent,
         }
     }
 }

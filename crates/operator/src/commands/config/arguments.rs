@@ -15,6 +15,9 @@ pub(crate) struct ConfigArgs {
     /// Inspect an existing table and print a configuration for it
     #[arg(long, value_name = "NAME", conflicts_with_all = ["example", "preset"])]
     pub(crate) from_table: Option<postrider_postgres::TableName>,
+    /// Check the configuration without opening its password files, certificates and keys
+    #[arg(long, conflicts_with_all = ["example", "preset", "from_table"])]
+    pub(crate) without_secrets: bool,
     #[command(flatten)]
     pub(crate) output: Output,
 }

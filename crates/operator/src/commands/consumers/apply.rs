@@ -1,75 +1,188 @@
 //! `postrider consumers apply`: creates what the `[[consumer]]` sections describe.
 //!
-//! Every step can be repeated. Nothing is deleted, except for a binding that an earlier run has made and that the
-//! configuration no longer has.
+//! It first reads the facts and makes a plan, so a refusal changes nothing. It deletes nothing,
+//! except for a binding that the configuration no longer has.
 
 use std::process::ExitCode;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context as _, bail};
-use postrider_config::{Config, Consumer, build};
-use postrider_lookup::consumers::{Described, described, description};
-use postrider_lookup::events::resolve_time;
-use postrider_lookup::pruning::lacking::compare_until;
-use postrider_postgres::connect::sqlstate::Operation;
-use postrider_postgres::consumers::{self, Description, Record};
+use postrider_config::{Config, ConfigError, Consumer, build};
+use postrider_lookup::consumers::routing::wait_until_routed;
+use postrider_lookup::served;
+use postrider_postgres::consumers::{self, Record, State};
 use postrider_postgres::preflight::{self, Intent};
-use postrider_postgres::{Admin, Error, Reason, RelayTarget, Server, setup};
-use postrider_rabbitmq::{Declaration, Settings, Topology, TopologyObject, unbind_topology};
-use postrider_relay::{ShellCommand, rfc3339_us};
-use postrider_terminal::table::count;
-use postrider_terminal::{notice, print};
+use postrider_postgres::{Admin, Error, RelayTarget, setup};
+use postrider_rabbitmq::Settings;
+use postrider_relay::ShellCommand;
+use postrider_terminal::{notice, print, report};
+use serde_json::json;
 
 use super::arguments::ApplyArgs;
-use super::{grants, permissions};
-use crate::connection::{check_configuration, report_wait, server};
-use crate::queues::{self, bound_to};
-
-/// Reads when the consumer $1 completed its oldest message, in microseconds since the Unix epoch.
-const FIRST_COMPLETION: &str = "
-select (extract(epoch from completed_at) * 1000000)::bigint as time_us
-from postrider.inbox where consumer = $1 and status = 'completed' order by completed_at limit 1";
-
-/// How long a consumer may take to handle the events that are on their way.
-const CATCH_UP: Duration = Duration::from_secs(3);
+use super::changes::{self, Change};
+use super::plan::{Action, Facts, Plan, Section, Step, plan};
+use super::{facts, grants, permissions, set_up_failed, step};
+use crate::connection::{check_configuration, server};
+use crate::exit::exit_code;
+use crate::queues;
 
 pub(super) async fn apply(config: &Config, args: &ApplyArgs) -> anyhow::Result<ExitCode> {
+    let keys =
+        json!({"dry_run": args.dry_run, "changes": [], "commands": [], "warnings": [], "unstarted": []});
+    report::run(args.output.json, keys, Box::pin(plan_and_run(config, args))).await
+}
+
+async fn plan_and_run(config: &Config, args: &ApplyArgs) -> anyhow::Result<ExitCode> {
     let target = build::target(config)?;
-    let admin = connect(server(config)?, args).await?;
+    let admin = grants::connect(server(config)?, args).await?;
     preflight::require_set_up(&admin).await?;
     consumers::require_table(&admin).await?;
     check_configuration(&admin, &target, Intent::ReadTables).await?;
-    described(&admin, config).await?;
-    let records = consumers::recorded(&admin, target.slot()).await?;
-    let broker = Box::pin(permissions::apply(config, args.dry_run)).await?;
-    let run = Run { config, args, target: &target, admin: &admin, broker: &broker };
-    let mut unstarted = Vec::new();
-    for consumer in &config.consumers {
-        let record = records.iter().find(|record| record.description.name == consumer.name);
-        let record = record.filter(|record| record.is_started);
-        let result = Box::pin(run.set_up(consumer, record)).await;
-        result.with_context(|| format!("set up the consumer {:?}", consumer.name))?;
-        if consumer.history && record.is_none() {
-            unstarted.push(ShellCommand::new("postrider consumers start").argument(&consumer.name));
+    let queues: Vec<_> = config.consumers.iter().map(|consumer| &*consumer.queue).collect();
+    let _lock = if args.dry_run { None } else { Some(super::lock(&admin, &queues).await?) };
+    let inboxes = connect_inboxes(config, args, &admin).await?;
+    let uninstalled = Box::pin(uninstalled(&inboxes)).await?;
+    let missing_grants = Box::pin(grants::find(config, &target, args, &admin, &inboxes)).await?;
+    let found = Box::pin(permissions::find(config, args)).await?;
+    let read = async || Box::pin(facts::read(&admin, config, &target, args, &found)).await;
+    let facts = match read().await {
+        // The login that declares the queues may lack a permission that this command can give it.
+        Err(error) if !error.is::<ConfigError>() && !args.dry_run && found.vhost_exists.is_some() => {
+            Box::pin(permissions::carry_out(config, &found)).await?;
+            read().await?
         }
+        Err(error) if !error.is::<ConfigError>() => return print_commands(&found.steps).and(Err(error)),
+        result => result?,
+    };
+    let mut plan = plan(&facts).map_err(ConfigError)?;
+    if !args.dry_run
+        && let Some(step) =
+            plan.steps.iter().find(|step| changes_bindings(&facts.sections[step.section], &step.action))
+    {
+        Box::pin(served::check_queue(config, &facts.sections[step.section].wanted.queue, &admin)).await?;
     }
-    // An operator's login may have been created with an inbox.
-    grants::for_outbox(&admin, config, &target, args).await?;
+    plan.warnings.extend(facts.sections.iter().filter_map(|section| warn_of_exchange(config, section)));
     if config.consumers.is_empty() {
         notice("the configuration has no [[consumer]] section");
     }
-    for command in unstarted {
-        print(&format!("next, while the relay runs: {command}\n"))?;
+    for warning in &plan.warnings {
+        notice(warning);
+        report::add("warnings", warning);
     }
-    Ok(ExitCode::SUCCESS)
+    let is_unchanged = uninstalled.is_empty()
+        && missing_grants.iter().chain(&found.steps).all(|step| !step.is_certain)
+        && plan.steps.iter().all(|step| changes::of(&facts, step).is_empty());
+    let mut is_done = true;
+    if args.dry_run {
+        print_commands(&[found.steps, missing_grants].concat())?;
+        let inboxes = uninstalled.iter().map(|(consumer, inbox)| Change::inbox(consumer, inbox));
+        inboxes
+            .chain(plan.steps.iter().flat_map(|step| changes::of(&facts, step)))
+            .try_for_each(|it| it.print(true))?;
+    } else {
+        let mut rest = Box::pin(permissions::carry_out(config, &found)).await?;
+        for (consumer, inbox) in uninstalled {
+            Box::pin(setup::init_inbox(inbox, &mut |_| {})).await.with_context(|| set_up_failed(consumer))?;
+            Change::inbox(consumer, inbox).print(false)?;
+        }
+        for (consumer, inbox) in &inboxes {
+            if grants::may_use_schema(inbox).await? {
+                Box::pin(served::record(config, consumer, &admin, inbox)).await?;
+            }
+        }
+        rest.extend(Box::pin(grants::carry_out(config, &target, args, &admin, &inboxes)).await?);
+        print_commands(&rest)?;
+        is_done = !rest.iter().any(|step| step.is_certain);
+        let run = Run { config, args, target: &target, admin: &admin, broker: &found.broker };
+        Box::pin(run.carry_out(&facts, &plan)).await?;
+    }
+    if is_unchanged {
+        print("the queues, the inboxes and the record match the configuration\n")?;
+    }
+    for name in &plan.unstarted {
+        report::add("unstarted", name);
+        print(&format!(
+            "next, while the relay runs: {}\n",
+            ShellCommand::new("postrider consumers start").argument(name)
+        ))?;
+    }
+    Ok(exit_code(is_done))
 }
 
-async fn connect(server: Server, args: &ApplyArgs) -> anyhow::Result<Admin> {
-    let server = match &args.admin {
-        Some(user) => server.for_user(user),
-        None => server,
-    };
-    Ok(Admin::connect(&server.without_deadlines(report_wait)).await?)
+/// Creating a missing queue does not count, because that must be possible before the relay starts.
+fn changes_bindings(section: &Section, action: &Action) -> bool {
+    match action {
+        Action::Bind { new, .. } => section.has_queue && !new.is_empty(),
+        other => matches!(other, Action::Unbind(_)),
+    }
+}
+
+/// Warns of a new binding to an exchange that the relay does not use, whose name may be mistyped.
+fn warn_of_exchange(config: &Config, Section { wanted, record, .. }: &Section) -> Option<String> {
+    let exchange = wanted.exchange.as_deref()?;
+    let is_used = config.exchanges().any(|name| name.is_none_or(|name| name == exchange));
+    (!is_used && !record.lacking(wanted).is_empty()).then(|| {
+        format!(
+            "the relay does not publish to the exchange {exchange:?}, so the consumer {:?} gets its events only if another \
+             exchange forwards them",
+            wanted.name
+        )
+    })
+}
+
+async fn connect_inboxes<'a>(
+    config: &'a Config,
+    args: &ApplyArgs,
+    outbox: &Admin,
+) -> anyhow::Result<Vec<(&'a Consumer, Admin)>> {
+    let mut inboxes = Vec::new();
+    for consumer in config.consumers.iter().filter(|consumer| consumer.has_inbox()) {
+        let inbox = match consumer.inbox_server()? {
+            Some(server) => grants::connect(server, args).await.with_context(|| set_up_failed(consumer))?,
+            None => outbox.clone(),
+        };
+        if grants::may_use_schema(&inbox).await? {
+            Box::pin(served::check(config, consumer, outbox, &inbox)).await?;
+        } else {
+            // This login cannot change the inbox either, and the commands that can will check it.
+            notice(&format!(
+                "the role {} has no access to the inbox of the consumer {:?}, so it cannot check or record which outbox that inbox \
+                 serves; for that, add --admin {}=OWNER",
+                inbox.server().user(),
+                consumer.name,
+                inbox.server().database()
+            ));
+        }
+        inboxes.push((consumer, inbox));
+    }
+    Ok(inboxes)
+}
+
+/// One consumer for each database whose inbox is missing or outdated. Fails if installing it would stop a subscriber.
+async fn uninstalled<'a>(
+    inboxes: &'a [(&Consumer, Admin)],
+) -> anyhow::Result<Vec<(&'a Consumer, &'a Admin)>> {
+    let place = |inbox: &Admin| (inbox.endpoint(), inbox.server().database().to_owned());
+    let mut uninstalled: Vec<(&Consumer, &Admin)> = Vec::new();
+    for (consumer, inbox) in inboxes {
+        if uninstalled.iter().any(|(_, other)| place(other) == place(inbox))
+            || setup::inbox_plan(inbox).await?.iter().all(|planned| planned.present)
+        {
+            continue;
+        }
+        if let Some(published) = setup::published_tables(inbox, None).await?.filter(|it| it.has_subscriber) {
+            return Err(Error::from(published.problem)).with_context(|| set_up_failed(consumer));
+        }
+        uninstalled.push((consumer, inbox));
+    }
+    Ok(uninstalled)
+}
+
+fn print_commands(steps: &[step::Step]) -> anyhow::Result<()> {
+    for step in steps {
+        report::add("commands", step);
+    }
+    print(&step::describe(steps))
 }
 
 struct Run<'a> {
@@ -82,186 +195,60 @@ struct Run<'a> {
 }
 
 impl Run<'_> {
-    /// `record` is that of a consumer whose queue an earlier run has bound.
-    async fn set_up(&self, consumer: &Consumer, record: Option<&Record>) -> anyhow::Result<()> {
-        let (slot, dry_run) = (self.target.slot(), self.args.dry_run);
-        print(&format!("consumer {}\n", consumer.name))?;
-        let inbox = self.set_up_inbox(consumer).await?;
-        let (settings, topology) = super::topology(self.config, self.broker, consumer)?;
-        let wanted = description(consumer);
-        if consumer.history && record.is_none() {
-            // Binding the queue now would let new events overtake the history.
-            if !dry_run {
-                consumers::record(self.admin, slot, &wanted).await?;
+    async fn carry_out(&self, facts: &Facts, plan: &Plan) -> anyhow::Result<()> {
+        let mut records: Vec<_> = facts.sections.iter().map(|section| section.record.clone()).collect();
+        let mut has_waited = false;
+        for step @ Step { section, action } in &plan.steps {
+            if matches!(action, Action::Unbind(_)) && !has_waited {
+                Box::pin(self.wait_for_relay(&records)).await?;
+                has_waited = true;
             }
-            return Ok(());
-        }
-        if let Some(record) =
-            record.filter(|record| consumer.has_inbox() && is_wider(&wanted, &record.description))
-        {
-            Box::pin(self.require_complete(consumer, record)).await?;
-        }
-        let declarations = queues::declare(&settings, &topology, dry_run).await?;
-        for declaration in &declarations {
-            print(&format!("  {}: {}\n", declaration.object, queues::state(declaration, dry_run)))?;
-        }
-        if let Some(record) = record {
-            self.unbind_removed(&record.description, &wanted).await?;
-        }
-        if dry_run {
-            return Ok(());
-        }
-        let since = match record {
-            Some(record) if !is_wider(&wanted, &record.description) => record.since.clone(),
-            Some(_) => {
-                notice(&format!(
-                    "the consumer {:?} has new bindings, so verify and prune expect only later events of it",
-                    consumer.name
-                ));
-                self.now_unless_empty().await?
-            }
-            None if declarations.iter().any(is_new_queue) => self.now_unless_empty().await?,
-            None => Box::pin(self.start_of_existing(inbox.as_ref(), consumer)).await?,
-        };
-        consumers::record(self.admin, slot, &wanted).await?;
-        Ok(consumers::record_start(self.admin, slot, &consumer.name, since.as_deref()).await?)
-    }
-
-    /// Fails if the consumer lacks an event of its recorded bindings. New bindings move its start, which would hide that loss.
-    async fn require_complete(&self, consumer: &Consumer, record: &Record) -> anyhow::Result<()> {
-        let mut before = consumer.clone();
-        (before.bind, before.exchange) =
-            (record.description.bindings.clone(), record.description.exchange.clone());
-        let section = Described { consumer: &before, since: record.since.clone(), is_started: true };
-        let (now, began) = (self.now().await?, Instant::now());
-        loop {
-            let is_last = began.elapsed() >= CATCH_UP;
-            match compare_until(self.admin, self.config, &section, &now).await?.events {
-                0 => return Ok(()),
-                events if is_last => bail!(
-                    "it lacks {} of its present bindings, which verify and prune would no longer expect. Undo the change of \
-                     its section, run postrider verify --until now, and make the change again when that passes",
-                    count(events, "event")
-                ),
-                _ => tokio::time::sleep(CATCH_UP / 3).await,
-            }
-        }
-    }
-
-    /// The start of a queue that existed before it was described. The inbox says nothing about the events before the first
-    /// one that it has. That event may have waited in the queue, so it can be much older than its completion.
-    async fn start_of_existing(
-        &self,
-        inbox: Option<&Admin>,
-        consumer: &Consumer,
-    ) -> anyhow::Result<Option<String>> {
-        let Some(inbox) = inbox else { return Ok(None) };
-        let rows =
-            inbox.query("read the inbox", Operation::ReadInbox, FIRST_COMPLETION, &[&consumer.name]).await?;
-        let Some(completed_us) = rows.first().map(|row| row.get::<_, i64>("time_us")) else {
-            return Ok(None);
-        };
-        let section = Described { consumer, since: None, is_started: true };
-        let now = self.now().await?;
-        let start_us = match compare_until(self.admin, self.config, &section, &now).await {
-            Ok(found) => {
-                found.first_handled_us.map_or(completed_us, |handled_us| handled_us.min(completed_us))
-            }
-            Err(error) if may_succeed_later(&error) => return Err(error),
-            // `prune` cannot compare such a table either, for example because its rows have no time.
-            Err(_) => completed_us,
-        };
-        let start = rfc3339_us(start_us).context("format the start of the consumer")?;
-        print(&format!("  verify and prune expect its events since {start}\n"))?;
-        Ok(Some(start))
-    }
-
-    async fn now(&self) -> anyhow::Result<String> {
-        resolve_time(self.admin, "now", 0).await?.map_err(anyhow::Error::msg)
-    }
-
-    async fn set_up_inbox(&self, consumer: &Consumer) -> anyhow::Result<Option<Admin>> {
-        let own_server = consumer.inbox_server()?;
-        let inbox = match &own_server {
-            Some(server) => connect(server.clone(), self.args).await?,
-            None if consumer.has_inbox() => self.admin.clone(),
-            None => return Ok(None),
-        };
-        let place = format!("  inbox in the database {}", inbox.server().database());
-        if setup::inbox_plan(&inbox).await?.iter().all(|planned| planned.present) {
-            print(&format!("{place}: present\n"))?;
-        } else if self.args.dry_run {
-            print(&format!("{place}: would install\n"))?;
-        } else {
-            if let Some(published) =
-                setup::published_tables(&inbox, None).await?.filter(|it| it.has_subscriber)
-            {
-                return Err(postrider_postgres::Error::from(published.problem).into());
-            }
-            setup::init_inbox(&inbox, &mut |_| {}).await?;
-            print(&format!("{place}: installed\n"))?;
-        }
-        grants::for_inbox(&inbox, self.config, consumer, own_server.as_ref(), self.args).await?;
-        Ok(Some(inbox))
-    }
-
-    /// A binding that stayed would go on delivering events that the consumer is no longer meant to get.
-    async fn unbind_removed(&self, before: &Description, now: &Description) -> anyhow::Result<()> {
-        if before.queue != now.queue {
-            notice(&format!(
-                "the earlier queue {:?} is still bound; delete it once it is empty",
-                before.queue
-            ));
-            return Ok(());
-        }
-        let settings = bound_to(self.broker.clone(), before.exchange.as_deref())?;
-        let has_moved = settings.exchange != bound_to(self.broker.clone(), now.exchange.as_deref())?.exchange;
-        let is_removed = |pattern: &&String| has_moved || !now.bindings.contains(pattern);
-        let topology = Topology {
-            queue: before.queue.clone(),
-            patterns: before.bindings.iter().filter(is_removed).cloned().collect(),
-            partitions: queues::partitions(self.config, before.partitions, Some(""))?,
-        };
-        if !topology.patterns.is_empty() && !self.args.dry_run {
-            Box::pin(unbind_topology(&settings, &topology)).await?;
-        }
-        for pattern in &topology.patterns {
-            let state = if self.args.dry_run { "would unbind" } else { "unbound" };
-            print(&format!("  pattern {pattern:?} of the exchange {:?}: {state}\n", settings.exchange))?;
+            let consumer = &self.config.consumers[*section];
+            let result = Box::pin(self.take_step(consumer, &mut records[*section], action)).await;
+            result.with_context(|| set_up_failed(consumer))?;
+            changes::of(facts, step).iter().try_for_each(|change| change.print(false))?;
         }
         Ok(())
     }
 
-    /// The start of a queue that has just been bound. If the outbox is empty, the queue gets every event, whatever its time.
-    async fn now_unless_empty(&self) -> anyhow::Result<Option<String>> {
-        for table in self.target.tables() {
-            let any_row = format!("select from {table} limit 1");
-            if self.admin.exists("look for events", Operation::Operate, &any_row, &[]).await? {
-                return Ok(resolve_time(self.admin, "now", 0).await?.ok());
+    async fn take_step(
+        &self,
+        consumer: &Consumer,
+        record: &mut Record,
+        action: &Action,
+    ) -> anyhow::Result<()> {
+        match action {
+            Action::Bind { patterns, .. } => {
+                // A record of release 0.14.0 has no owner until it is saved, and only that value can remove the bindings again.
+                consumers::save(self.admin, self.target.slot(), record).await?;
+                let (settings, mut topology) =
+                    super::topology(self.config, self.broker, consumer, &record.owner)?;
+                topology.patterns.clone_from(patterns);
+                return queues::declare(&settings, &topology, false).await.map(drop);
             }
+            Action::Unbind(binding) => super::unbind(self.config, self.broker, record, binding).await?,
+            Action::Record(_) | Action::Start | Action::Stop(_) => {}
         }
-        Ok(None)
+        let has_past = *action != Action::Start || facts::has_past(self.admin, self.target).await?;
+        action.update(record, facts::now_us(self.admin).await?, has_past);
+        Ok(consumers::save(self.admin, self.target.slot(), record).await?)
     }
-}
 
-/// Whether the cause is an outage or a missing privilege.
-fn may_succeed_later(error: &anyhow::Error) -> bool {
-    match error.downcast_ref() {
-        Some(Error::Stop(problem)) => problem.reason == Reason::Rights,
-        other => other.is_some(),
+    /// An event that was written while a pattern was described must still find its binding.
+    async fn wait_for_relay(&self, records: &[Record]) -> anyhow::Result<()> {
+        let patterns = records.iter().flat_map(|record| &record.patterns);
+        let ending = patterns.filter(|owed| owed.state == State::Unbinding && !owed.is_empty());
+        let limit = Duration::from_secs(self.args.wait);
+        if let Some(until_us) = ending.filter_map(|owed| owed.until_us).max()
+            && !wait_until_routed(self.admin, self.config, self.target, until_us, limit).await?
+        {
+            bail!(
+                "unbind the removed patterns: after {} s, there is no proof that the relay has sent their last events. It is \
+                 stopped or behind, or a transaction is still open. Everything else has been applied; see postrider status, \
+                 and repeat this command",
+                self.args.wait
+            );
+        }
+        Ok(())
     }
-}
-
-/// Whether the consumer now selects events that its queue did not receive before.
-fn is_wider(now: &Description, before: &Description) -> bool {
-    let had_all = before.bindings.iter().any(|pattern| pattern == "#");
-    now.exchange != before.exchange
-        || !had_all && now.bindings.iter().any(|pattern| !before.bindings.contains(pattern))
-}
-
-fn is_new_queue(declaration: &Declaration) -> bool {
-    matches!(
-        declaration,
-        Declaration { object: TopologyObject::Queue { parking: Some(_), .. }, existed: Some(false) }
-    )
 }

@@ -1,14 +1,16 @@
 //! Compares the `[[consumer]]` sections with the database's record, the inboxes and the broker.
 
 use postrider_config::{Config, Consumer, build};
+use postrider_lookup::consumers::bindings::bound_patterns;
+use postrider_lookup::consumers::routing::RecentRoutes;
 use postrider_lookup::consumers::{connect_inbox, description};
-use postrider_lookup::http_client::management::Management;
-use postrider_postgres::consumers::{self, Record};
+use postrider_lookup::inbox::inbox_sources;
+use postrider_postgres::consumers::{self, Owed, Record, State};
 use postrider_postgres::{Admin, Error, preflight};
 use postrider_rabbitmq::{TopologyError, queue_length};
 use postrider_relay::ShellCommand;
 use postrider_service::metrics::Side;
-use serde_json::Value;
+use postrider_terminal::table::count;
 
 use super::finding::{Finding, Level};
 use super::list::Code;
@@ -35,12 +37,36 @@ pub(super) async fn check(admin: &Admin, config: &Config) -> Vec<Finding> {
             );
         }
     }
+    let mut asks_api = true;
     for consumer in &config.consumers {
         let record = records.iter().find(|record| record.description.name == consumer.name);
-        findings.push(match Box::pin(find_problem(admin, config, consumer, record)).await {
+        findings.push(match Box::pin(find_problem(admin, config, consumer, record, &mut asks_api)).await {
             Some(finding) => finding,
             None => Finding::passed(Side::Postgres, format!("the consumer {:?} is set up", consumer.name)),
         });
+    }
+    findings.extend(Box::pin(unmatched_patterns(admin, config)).await);
+    findings
+}
+
+async fn unmatched_patterns(admin: &Admin, config: &Config) -> Vec<Finding> {
+    if config.consumers.is_empty() {
+        return Vec::new();
+    }
+    let Ok(recent) = RecentRoutes::read(admin, config).await else { return Vec::new() };
+    let keys: Vec<_> = recent.routes.iter().take(5).map(|(_, key)| format!("{key:?}")).collect();
+    let why = format!(
+        "unless its events are rare, it is mistyped; those rows have keys such as {}",
+        keys.join(", ")
+    );
+    let mut findings = Vec::new();
+    for consumer in &config.consumers {
+        for pattern in recent.unmatched(config, consumer) {
+            let (name, rows) = (&consumer.name, count(recent.rows as u64, "row"));
+            let what =
+                format!("the pattern {pattern:?} of the consumer {name:?} selects none of the latest {rows}");
+            findings.push(Finding::postgres(Code::PatternSelectsNothing, Level::Warning, what, &why));
+        }
     }
     findings
 }
@@ -50,32 +76,43 @@ async fn find_problem(
     config: &Config,
     consumer: &Consumer,
     record: Option<&Record>,
+    asks_api: &mut bool,
 ) -> Option<Finding> {
     let name = &consumer.name;
     let problem = |level, what: &str, why: &str| {
         Finding::postgres(Code::ConsumerNotSetUp, level, format!("the consumer {name:?} {what}"), why)
     };
-    match record {
-        Some(record) if record.description != description(consumer) => {
-            return Some(
-                problem(Level::Error, "has changed", "its queue is still bound as before").fix(APPLY),
-            );
-        }
-        Some(record) if record.is_started => {}
-        Some(_) if consumer.history => {
-            let start = ShellCommand::new("postrider consumers start").argument(name);
-            let why = format!("it gets no events until then; run {start} while the relay runs");
-            return Some(problem(Level::Warning, "has not received its history", &why));
-        }
-        _ => return Some(problem(Level::Error, "has not been set up", "it may get no events").fix(APPLY)),
+    let Some(record) = record.filter(|record| !record.patterns.is_empty()) else {
+        return Some(problem(Level::Error, "has not been set up", "it may get no events").fix(APPLY));
+    };
+    if record.description != description(consumer) {
+        return Some(problem(Level::Error, "has changed", "its queue is still bound as before").fix(APPLY));
     }
-    let in_broker = Box::pin(broker_problem(config, consumer)).await;
+    if record.patterns.iter().any(Owed::awaits_history) {
+        let start = ShellCommand::new("postrider consumers start").argument(name);
+        let why = format!("it gets no events of those patterns until then; run {start} while the relay runs");
+        return Some(problem(Level::Warning, "has not received its history", &why));
+    }
+    if record.patterns.iter().any(|owed| owed.state == State::Binding) {
+        return Some(problem(Level::Error, "is only partly set up", "it may miss events").fix(APPLY));
+    }
+    let is_removed =
+        |owed: &Owed| owed.exchange != consumer.exchange || !consumer.bind.contains(&owed.pattern);
+    if let Some(owed) = record.patterns.iter().find(|owed| owed.state != State::Ended && is_removed(owed)) {
+        let what = format!("still has the removed pattern {:?}", owed.pattern);
+        return Some(problem(Level::Warning, &what, "it may still receive those events").fix(APPLY));
+    }
+    let in_broker = Box::pin(broker_problem(config, consumer, &record.owner, asks_api)).await;
     if in_broker.as_ref().is_some_and(|finding| finding.level == Level::Error) {
         return in_broker;
     }
     let has_inbox = async {
-        match connect_inbox(consumer, admin).await? {
-            Some(inbox) => preflight::has_inbox(&inbox).await,
+        match connect_inbox(config, consumer, admin).await? {
+            // A login that may not read the inbox can still see that it exists.
+            Some(inbox) if preflight::has_inbox(&inbox).await? => {
+                inbox_sources(&inbox, name).await.map(|_| true)
+            }
+            Some(_) => Ok(false),
             None => Ok::<_, Error>(true),
         }
     };
@@ -90,8 +127,13 @@ async fn find_problem(
     }
 }
 
-/// Only the management API can show bindings.
-async fn broker_problem(config: &Config, consumer: &Consumer) -> Option<Finding> {
+/// Only the management API can show bindings. After its first failure, `asks_api` becomes false.
+async fn broker_problem(
+    config: &Config,
+    consumer: &Consumer,
+    owner: &str,
+    asks_api: &mut bool,
+) -> Option<Finding> {
     let problem = |level, what: String, why: &str| {
         Finding::broker(
             Code::ConsumerNotSetUp,
@@ -104,8 +146,8 @@ async fn broker_problem(config: &Config, consumer: &Consumer) -> Option<Finding>
         problem(Level::Error, what, "it misses events; after the fix, postrider verify finds them").fix(APPLY)
     };
     let settings = build::publisher(config).ok()?;
-    let length = match Box::pin(queue_length(&settings, &consumer.queue)).await {
-        Ok(Some(length)) => length,
+    match Box::pin(queue_length(&settings, &consumer.queue)).await {
+        Ok(Some(_)) => {}
         Ok(None) => return Some(misses(format!("has no queue {:?}", consumer.queue))),
         Err(error) => {
             let what = "has a queue that cannot be checked".to_owned();
@@ -116,20 +158,14 @@ async fn broker_problem(config: &Config, consumer: &Consumer) -> Option<Finding>
                 finding
             });
         }
-    };
-    let endpoint = settings.endpoints.first()?;
-    let api = Management::parse(config.rabbitmq.management_url.as_ref()?.expose()).ok()?;
-    let api = api.or_login(endpoint.login(), &endpoint.password().ok()?);
-    let exchange = consumer.exchange.as_deref().unwrap_or(&settings.exchange);
-    let (kind, destination) =
-        length.hash_exchange.as_ref().map_or(("q", &consumer.queue), |name| ("e", name));
-    let bindings: Vec<Value> =
-        api.get(&["bindings", endpoint.vhost(), "e", exchange, kind, destination]).await.ok()??;
-    let bound: Vec<_> = bindings.iter().filter_map(|binding| binding["routing_key"].as_str()).collect();
-    if let Some(missing) = consumer.bind.iter().find(|pattern| !bound.contains(&pattern.as_str())) {
+    }
+    let bound = if *asks_api { Box::pin(bound_patterns(config, consumer, owner)).await } else { None };
+    *asks_api = bound.is_some();
+    let (bound, exchange) = (bound?, consumer.exchange.as_deref().unwrap_or(&settings.exchange));
+    if let Some(missing) = consumer.bind.iter().find(|pattern| !bound.contains(pattern)) {
         return Some(misses(format!("is not bound to the exchange {exchange:?} with {missing:?}")));
     }
-    let extra = bound.iter().find(|pattern| !consumer.bind.iter().any(|own| own == *pattern))?;
+    let extra = bound.iter().find(|pattern| !consumer.bind.contains(pattern))?;
     let why =
         "verify, prune and erase ignore those events; add the pattern to its section, or remove the binding";
     Some(problem(Level::Warning, format!("is also bound with {extra:?}, which its section lacks"), why))

@@ -344,7 +344,7 @@ findings! {
     "The printed `alter table`"
 132 NoGuard "guard_missing" "warning"
     "An outbox table lacks its [guard](writing-events.md#with-an-orm), or has one for other columns or filters, so a transaction \
-     can change an event after inserting it."
+     can change an event after inserting it, or before it is due."
     "`postrider init`, as the table's owner. If the guard is disabled, `alter table … enable trigger`."
 133 DeadBinding "binding_never_matches" "error"
     "A binding has `*` or `#` where its exchange takes them literally, so its queue gets no events through it."
@@ -376,6 +376,9 @@ findings! {
 152 ServerFault "server_fault" "warning"
     "This minor release of PostgreSQL has a [known fault](limits.md#faults-of-postgresql) in logical decoding."
     "Upgrade the server to the release that the message names, or to a later one."
+155 OtherBroker "other_broker" "error" [FindingCode::Stop(Reason::OtherBroker)]
+    "The database records another broker or virtual host, so it may be a [copy](recovery.md#restores-and-copies)."
+    "For a copy, run `postrider identity new --yes`. After a restore or a move, run `postrider identity keep --yes`."
 160 ConsumerNotSetUp "consumer_not_set_up" "error" [FindingCode::Stop(Reason::Consumers)]
     "A [described consumer](consumers.md) differs from the database's record, or lacks its queue, a binding or its inbox. \
      It is a warning if its queue or its inbox cannot be checked, if it waits for its history, if its queue has a further binding, or if the configuration lacks it."
@@ -383,6 +386,9 @@ findings! {
 161 ConsumerLacksEvents "consumer_lacks_events" "warning"
     "A consumer lacks old events, so [pruning is held back](retention.md#described-consumers)."
     "`postrider verify`"
+167 PatternSelectsNothing "pattern_selects_nothing" "warning"
+    "A pattern of a [described consumer](consumers.md) selects none of the latest 1,000 outbox rows."
+    "Correct `bind`, unless its events are rare."
 }
 
 /// Generates the Markdown table for `docs/doctor.md`.

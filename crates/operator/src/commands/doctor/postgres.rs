@@ -1,6 +1,7 @@
 //! Runs the PostgreSQL checks and converts their results to findings.
 
 use postrider_config::{Config, build};
+use postrider_lookup::broker::check_broker;
 use postrider_postgres as postgres;
 use postrider_postgres::connect::roles::own_login_advice;
 use postrider_postgres::quarantine::{self, view};
@@ -42,6 +43,13 @@ pub(super) async fn check(config: &Config, destinations: &mut Destinations) -> V
             return findings;
         }
         Err(error) => findings.push(from_error(error)),
+    }
+    // The fixes of all further findings would repair a copy. A broker that does not answer is reported by its own checks.
+    if let Err(Error::Stop(problem)) = check_broker(config, &admin).await
+        && problem.reason == Reason::OtherBroker
+    {
+        findings.push(error_finding(Code::OtherBroker, problem.what, problem.why));
+        return findings;
     }
     let of_source = source_findings(&admin, &target, config).await;
     // The grants that this and all further findings print would give another database's relay access to this one.

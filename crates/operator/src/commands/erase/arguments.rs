@@ -12,6 +12,9 @@ pub(crate) struct Erase {
     /// Confirm that the events can no longer be delivered, replayed or recovered
     #[arg(long)]
     pub(crate) yes: bool,
+    /// Leave out a place that cannot be reached, by the name that `erase` has printed for it (repeatable)
+    #[arg(long, value_name = "PLACE")]
+    pub(crate) except: Vec<String>,
     /// How long to wait for the relays to confirm that they have stopped the events
     #[arg(long, value_name = "SECONDS", default_value_t = 10, value_parser = seconds)]
     pub(crate) wait: u64,

@@ -10,14 +10,18 @@ use anyhow::anyhow;
 use postrider_config::{Config, Consumer};
 use postrider_lookup::consumers::described;
 use postrider_lookup::events::{EventFilter, read_time_us};
+use postrider_lookup::inbox::access::may_exist;
+use postrider_lookup::served;
 use postrider_postgres::quarantine::spellings::id_spellings;
-use postrider_postgres::{Admin, Error, RelayTarget};
-use postrider_relay::AggregateKey;
+use postrider_postgres::sql::quote::quoted;
+use postrider_postgres::{Admin, Error, Reason, RelayTarget};
+use postrider_relay::{AggregateKey, ShellCommand};
 use serde::Serialize;
 
 use super::messages;
+use super::places::Unreached;
 use super::queries::messages::ErasedMessage;
-use crate::inboxes::consumer::ConsumerInbox;
+use crate::inboxes::consumer::{ConsumerInbox, deferring};
 use crate::inboxes::{deferred, described};
 
 /// The inbox refuses a longer message id, or a longer aggregate with a sequence number.
@@ -53,22 +57,27 @@ struct Reached<'a> {
 }
 
 impl<'a> Consumers<'a> {
-    /// Connects to every inbox, and reads the selected events.
+    /// Connects to every inbox that `except` does not name, and reads the selected events.
     pub(super) async fn open(
         admin: &Admin,
         config: &'a Config,
         target: &RelayTarget,
         filter: &EventFilter,
+        except: &[String],
     ) -> anyhow::Result<Self> {
         let mut inboxes = Vec::new();
         for described in described(admin, config).await? {
             let consumer = described.consumer;
-            let inbox =
-                described::open(&described, admin).await.map_err(|error| unreachable(consumer, &error))?;
+            if except.contains(&place(&consumer.name)) {
+                continue;
+            }
+            let inbox = described::open(config, &described, admin)
+                .await
+                .map_err(|error| unreachable(consumer, &error))?;
             let since_us = read_time_us(admin, described.since.as_deref()).await?;
             inboxes.extend(inbox.map(|inbox| Reached { consumer, inbox, since_us }));
         }
-        let messages = if inboxes.is_empty() {
+        let messages = if inboxes.is_empty() && !may_exist(admin).await? {
             Vec::new()
         } else {
             messages::read(admin, config, target, filter).await?
@@ -81,9 +90,14 @@ impl<'a> Consumers<'a> {
     }
 
     /// Counts the messages in every inbox, and then erases them if that `is_confirmed`.
-    pub(super) async fn erase(&self, is_confirmed: bool) -> anyhow::Result<Vec<Outcome>> {
+    pub(super) async fn erase(&self, outbox: &Admin, is_confirmed: bool) -> anyhow::Result<Vec<Outcome>> {
         let mut plans = Vec::new();
         for reached in &self.inboxes {
+            if is_confirmed {
+                Box::pin(served::check_original(self.config, reached.consumer, outbox))
+                    .await
+                    .map_err(|error| unreachable(reached.consumer, &error.into()))?;
+            }
             plans.push(
                 self.plan(reached).await.map_err(|error| unreachable(reached.consumer, &error.into()))?,
             );
@@ -97,6 +111,34 @@ impl<'a> Consumers<'a> {
             })?;
         }
         Ok(plans.into_iter().map(|plan| plan.outcome).collect())
+    }
+
+    /// Finds the undescribed consumers that have deferred a matching message in the outbox's database. The same id or aggregate
+    /// may be another sender's there, so nothing is deleted.
+    pub(super) async fn undescribed(&self, admin: &Admin) -> Result<Vec<Unreached>, Error> {
+        if !may_exist(admin).await? {
+            return Ok(Vec::new());
+        }
+        let mut names = match deferring(admin, &self.ids(), &self.aggregates).await {
+            Err(Error::Stop(problem)) if problem.reason == Reason::Rights => {
+                let (place, role) = ("postrider.inbox_deferred".to_owned(), quoted(&admin.server().user));
+                let reason = format!(
+                    "role {role} may not search it for the messages of undescribed consumers. This allows that without revealing \
+                     a payload: grant select (consumer, message_id, aggregate) on {place} to {role}"
+                );
+                return Ok(vec![Unreached { place, reason }]);
+            }
+            names => names?,
+        };
+        names.retain(|name| self.inboxes.iter().all(|reached| reached.consumer.name != *name));
+        let reason = "it has deferred matching messages in this database, and no [[consumer]] section describes its inbox; \
+            delete them with postrider inbox discard";
+        Ok(names.iter().map(|name| Unreached { place: place(name), reason: reason.to_owned() }).collect())
+    }
+
+    fn ids(&self) -> Vec<&str> {
+        let ids = self.messages.iter().filter_map(|message| message.id.as_ref()).chain(&self.given_ids);
+        ids.map(String::as_str).collect()
     }
 
     /// Skips the numbers of events that were committed after [`Self::open`], and have been erased too.
@@ -165,8 +207,7 @@ impl<'a> Consumers<'a> {
 
     /// The bindings do not count here, because they may have changed since a message was deferred.
     async fn deferred(&self, reached: &Reached<'_>) -> Result<Vec<i64>, Error> {
-        let ids = self.messages.iter().filter_map(|message| message.id.as_ref()).chain(&self.given_ids);
-        reached.inbox.deferred(&ids.map(String::as_str).collect::<Vec<_>>(), &self.aggregates).await
+        reached.inbox.deferred(&self.ids(), &self.aggregates).await
     }
 
     /// The ids come first, so that a message which is still in the queue cannot be deferred after the others were deleted.
@@ -207,6 +248,14 @@ struct Plan<'a> {
     outcome: Outcome,
 }
 
+/// A consumer's name for `--except`.
+fn place(consumer: &str) -> String {
+    format!("consumer:{consumer}")
+}
+
 fn unreachable(consumer: &Consumer, error: &anyhow::Error) -> anyhow::Error {
-    anyhow!("reach the inbox of the consumer {:?}, so nothing was erased: {error:#}", consumer.name)
+    let (name, except) = (&consumer.name, ShellCommand::new("--except").argument(&place(&consumer.name)));
+    anyhow!(
+        "reach the inbox of the consumer {name:?}, so nothing was erased ({except} leaves it out): {error:#}"
+    )
 }

@@ -3,6 +3,7 @@
 pub(crate) mod arguments;
 mod consumers;
 mod messages;
+mod places;
 mod queries;
 
 use std::collections::BTreeMap;
@@ -13,12 +14,14 @@ use postrider_config::Config;
 use postrider_lookup::events::EventFilter;
 use postrider_postgres::preflight::{self, Intent};
 use postrider_postgres::{Admin, Error, Reason, RelayTarget};
+use postrider_relay::ShellCommand;
 use postrider_terminal::table::{count, escape, escape_or_dash};
 use postrider_terminal::{notice, print, print_json, suggest};
 use serde::Serialize;
 
 use self::arguments::Erase;
 use self::consumers::Consumers;
+use self::places::{FormerTables, Unreached};
 use self::queries::rows::{EventName, SelectedRows};
 use self::queries::scope::Scope;
 use self::queries::timers::SelectedTimers;
@@ -61,6 +64,9 @@ struct ResultJson {
     copies: Vec<String>,
     /// The described consumers that have an inbox.
     consumers: Vec<consumers::Outcome>,
+    /// The places that may still have the payloads, and that `--except` does not name.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    unreached: Vec<Unreached>,
     /// Whether the relays in `behind` ignore the erasure of events that they have not stored.
     #[serde(skip)]
     is_ignored: bool,
@@ -121,19 +127,17 @@ pub(crate) async fn erase(config: &Config, args: &Erase) -> anyhow::Result<ExitC
     for warning in Box::pin(scope.check_unlisted_tables(&admin, &target, &filter)).await? {
         notice(&warning);
     }
-    for relay in scope.slots().iter().filter(|slot| *slot != target.slot()) {
-        if !postrider_postgres::consumers::recorded(&admin, relay).await?.is_empty() {
-            notice(&format!(
-                "the consumers of the relay {relay} are not reached; see \"Erasing a person's messages\" in the manual"
-            ));
-        }
-    }
-    let mut rows = Box::pin(SelectedRows::new(&admin, &target, &scope, &filter)).await?;
+    let FormerTables { erasable, mut unreached } =
+        Box::pin(FormerTables::read(&admin, config, &target, &scope, &filter, args)).await?;
+    let mut rows = Box::pin(SelectedRows::new(&admin, &target, &scope, &filter, erasable)).await?;
     if args.yes {
         rows.check_privileges(&admin).await?;
     }
-    let consumers = Box::pin(Consumers::open(&admin, config, &target, &filter)).await?;
-    let in_inboxes = Box::pin(consumers.erase(args.yes)).await?;
+    let consumers = Box::pin(Consumers::open(&admin, config, &target, &filter, &args.except)).await?;
+    unreached.extend(places::foreign_consumers(&admin, target.slot(), &scope).await?);
+    unreached.extend(consumers.undescribed(&admin).await?);
+    unreached.retain(|it| !args.except.contains(&it.place));
+    let in_inboxes = Box::pin(consumers.erase(&admin, args.yes)).await?;
     let mut result = if args.yes {
         let wait = Duration::from_secs(args.wait);
         Box::pin(erase_events(&admin, &target, &scope, &filter, rows, &consumers, wait)).await?
@@ -144,13 +148,17 @@ pub(crate) async fn erase(config: &Config, args: &Erase) -> anyhow::Result<ExitC
         ResultJson { discarded: stored.undelivered, ..ResultJson::of(rows, &stored, timers)? }
     };
     result.stored_elsewhere = queries::stored_elsewhere(&admin, &scope, &filter).await?;
-    (result.other_relays, result.consumers) = (scope.others, in_inboxes);
+    (result.other_relays, result.consumers, result.unreached) = (scope.others, in_inboxes, unreached);
     if args.output.json {
         print_json(&result)?;
     } else {
         print_counts(&result)?;
     }
     result.stored_elsewhere.iter().for_each(warn_about_other_relay);
+    for Unreached { place, reason } in &result.unreached {
+        let except = ShellCommand::new("--except").argument(place);
+        notice(&format!("not erased in {}: {reason}. To accept that, add {except}", escape(place)));
+    }
     let unhandled: u64 = result.consumers.iter().map(|consumer| consumer.deferred + consumer.skipped).sum();
     if result.unread.events + result.discarded + unhandled > 0 {
         notice(
@@ -168,7 +176,7 @@ pub(crate) async fn erase(config: &Config, args: &Erase) -> anyhow::Result<ExitC
             "erased events cannot be delivered, replayed or recovered; nothing was erased, add --yes to confirm",
         )
     } else if behind.is_empty() {
-        exit_code(!result.keeps_timers)
+        exit_code(!result.keeps_timers && result.unreached.is_empty())
     } else if result.is_ignored {
         failure(&format!(
             "the relay {behind} has not caught up, so it may still publish or store some of these events; repeat the command \

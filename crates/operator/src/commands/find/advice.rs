@@ -94,9 +94,12 @@ fn quarantined(event: &Event, bind: Option<String>) -> (Option<String>, Option<S
     let (find, retry) = (suggest::find(events), suggest::quarantine_retry(events).to_string());
     let is_bound = event.queues.as_ref().is_some_and(|queues| !queues.is_empty()) && bind.is_none();
     let (cause, step) = match (event.reason.as_deref().unwrap_or_default(), &event.new_route) {
-        (_, Some(route)) => {
-            (Some(format!("the configuration now gives {route}")), format!("{retry} --remap"))
-        }
+        (_, Some(route)) => (
+            Some(format!(
+                "the configuration now gives {route}, and the relay must have been restarted with it"
+            )),
+            format!("{retry} --remap"),
+        ),
         ("follower", _) => (
             None,
             format!("fix or discard the earlier events that {find} shows as quarantined; then run: {retry}"),

@@ -3,8 +3,7 @@
 use std::collections::HashMap;
 
 use postrider_config::{Config, Consumer, build};
-use postrider_lookup::consumers::{Described, described};
-use postrider_lookup::events::read_time_us;
+use postrider_lookup::consumers::{Described, described, selects};
 use postrider_lookup::inbox::InboxLookup;
 use postrider_lookup::routes::Route;
 use postrider_lookup::states::{AtConsumer, Event, Stage, State};
@@ -26,10 +25,8 @@ struct Evidence {
     progress: HashMap<String, Progress>,
     /// The queue, or why it is unknown. It is read only if the inbox lacks a delivered event.
     queue: Result<QueueLength, String>,
-    /// The inbox may have been pruned of earlier events. Like `since_us`, it is in microseconds since the Unix epoch.
+    /// The inbox may have been pruned of earlier events. It is in microseconds since the Unix epoch.
     pruned_before_us: Option<i64>,
-    /// The consumer has not received earlier events.
-    since_us: Option<i64>,
 }
 
 /// Adds each consumer's answer to the events. A consumer that cannot be asked is reported as unknown.
@@ -44,15 +41,18 @@ pub(super) async fn follow(admin: &Admin, config: &Config, events: &mut [Event])
     for described in &consumers {
         let consumer = described.consumer;
         let messages: Vec<_> =
-            events.iter().filter_map(|event| Some((event, message_of(event, consumer, config)?))).collect();
+            events.iter().filter_map(|event| Some((event, message_of(event, described, config)?))).collect();
         if messages.is_empty() {
             continue;
         }
         let evidence = Box::pin(Evidence::read(admin, config, described, &messages)).await;
         for event in &mut *events {
-            let Some(route) = message_of(event, consumer, config) else { continue };
+            let Some(route) = message_of(event, described, config) else { continue };
             let answer = match &evidence {
-                Ok(Some(evidence)) => evidence.answer(event, route, consumer),
+                Ok(Some(evidence)) => {
+                    let is_owed = described.owes(config, &route.exchange, &route.routing_key, event.time_us);
+                    evidence.answer(event, route, consumer, is_owed)
+                }
                 _ if !may_have_arrived(event) => None,
                 Ok(None) => Some((Stage::Unknown, "it has no inbox to ask".to_owned(), None)),
                 Err(error) => Some((Stage::Unknown, format!("its inbox could not be read: {error:#}"), None)),
@@ -82,9 +82,13 @@ async fn add_unasked(admin: &Admin, config: &Config, events: &mut [Event]) {
     }
 }
 
-/// The first of the event's messages that the consumer's bindings select.
-fn message_of<'a>(event: &'a Event, consumer: &Consumer, config: &Config) -> Option<&'a Route> {
-    let is_received = |route: &&Route| consumer.receives(config, &route.exchange, &route.routing_key);
+/// The first of the event's messages that a pattern selects, unless that pattern was removed before the event.
+fn message_of<'a>(event: &'a Event, described: &Described<'_>, config: &Config) -> Option<&'a Route> {
+    let is_received = |route: &&Route| {
+        let mut patterns =
+            described.patterns.iter().filter(|owed| owed.is_open() || owed.includes(event.time_us));
+        patterns.any(|owed| selects(config, owed, &route.exchange, &route.routing_key))
+    };
     event.routes.iter().find(is_received).filter(|_| !event.replay)
 }
 
@@ -105,7 +109,7 @@ impl Evidence {
         described: &Described<'_>,
         messages: &[(&Event, &Route)],
     ) -> anyhow::Result<Option<Self>> {
-        let Some(inbox) = described::open(described, outbox).await? else { return Ok(None) };
+        let Some(inbox) = described::open(config, described, outbox).await? else { return Ok(None) };
         let ids: Vec<_> = messages.iter().filter_map(|(event, route)| message_id(event, route)).collect();
         let mut progress = inbox.progress(&ids).await?;
         let is_lacking = |(event, route): &(&Event, &Route)| {
@@ -118,16 +122,18 @@ impl Evidence {
             progress = inbox.progress(&ids).await?;
             pruned_before_us = pruned_before(&inbox).await?;
         }
-        let since_us = read_time_us(outbox, described.since.as_deref()).await?;
-        Ok(Some(Self { source: inbox.source, progress, queue, pruned_before_us, since_us }))
+        Ok(Some(Self { source: inbox.source, progress, queue, pruned_before_us }))
     }
 
-    fn answer(&self, event: &Event, route: &Route, consumer: &Consumer) -> Option<Answer> {
+    fn answer(&self, event: &Event, route: &Route, consumer: &Consumer, is_owed: bool) -> Option<Answer> {
         let id = message_id(event, route);
         match id.and_then(|id| self.progress.get(id)) {
             Some(progress) => Some(self.of_record(progress, &consumer.name)),
             None if !may_have_arrived(event) => None,
             None if id.is_none() => Some((Stage::Unknown, "its message id is generated".to_owned(), None)),
+            None if !is_owed => {
+                Some((Stage::Missing, "it is older than the consumer's binding".to_owned(), None))
+            }
             None => Some(self.without_record(event, route, consumer)),
         }
     }
@@ -176,9 +182,6 @@ impl Evidence {
     fn without_record(&self, event: &Event, route: &Route, consumer: &Consumer) -> Answer {
         let is_before =
             |limit_us: Option<i64>| event.time_us.zip(limit_us).is_some_and(|(us, limit_us)| us < limit_us);
-        if is_before(self.since_us) {
-            return (Stage::Missing, "it is older than the consumer's queue".to_owned(), None);
-        }
         let queue = match &self.queue {
             Ok(queue) => queue,
             Err(why) => {

@@ -4,11 +4,13 @@ use std::collections::BTreeSet;
 use std::process::ExitCode;
 
 use anyhow::Context;
+use postrider_config::{Config, Consumer};
 use postrider_postgres::{Admin, Error};
 use postrider_terminal::table::{escape, escape_or_dash, or_dash, print_table};
 use postrider_terminal::{notice, print_json};
 use serde::Serialize;
 
+use crate::inboxes::connect;
 use crate::inboxes::deferred::{Message, Selection, oldest_first};
 use crate::inboxes::rows::inbox_rows;
 use crate::inboxes::rows::{InboxFilter, InboxRow};
@@ -51,51 +53,80 @@ impl Entry {
     }
 }
 
-/// Lists the stopped messages first, so that the followers of a busy aggregate cannot push them beyond the limit.
-pub(super) async fn list(
-    admin: &Admin,
-    consumer: Option<&str>,
-    selector: &Selector,
+/// The entries of one or more inboxes.
+pub(super) struct List<'a> {
+    selector: &'a Selector,
     completed: bool,
     limit: u32,
-    json: bool,
-) -> anyhow::Result<ExitCode> {
-    // One more entry shows whether the list is complete.
-    let wanted = limit.saturating_add(1).min(i32::MAX.cast_unsigned());
-    let mut ids: BTreeSet<_> = selector.id.iter().cloned().map(Some).collect();
-    if ids.is_empty() {
-        ids.insert(None);
-    }
-    let (mut entries, mut added) = (Vec::new(), Ok(()));
-    for message_id in ids {
-        let filter = InboxFilter { consumer: consumer.map(str::to_owned), message_id, completed };
-        // The rows of the inbox do not record their aggregates.
-        if selector.aggregate.is_empty() {
-            entries.extend(inbox_rows(admin, &filter, wanted).await?.into_iter().map(Entry::Row));
-        }
-        let InboxFilter { consumer, message_id, .. } = filter;
-        let selection = Selection {
-            consumer,
-            message_id,
-            aggregates: selector.aggregate.clone(),
-            ..Selection::default()
-        };
-        added = added.and(add_deferred(admin, &selection, wanted, &mut entries).await);
+    entries: Vec<Entry>,
+    /// The first part that could not be read. The others are still listed.
+    failure: Option<anyhow::Error>,
+}
+
+impl<'a> List<'a> {
+    pub(super) fn new(selector: &'a Selector, completed: bool, limit: u32) -> Self {
+        Self { selector, completed, limit, entries: Vec::new(), failure: None }
     }
 
-    entries.sort_by_cached_key(|entry| (entry.row().status != "stopped", entry.row().received_at.clone()));
-    let is_cut = entries.len() > limit as usize;
-    entries.truncate(limit as usize);
-    if json {
-        print_json(&entries)?;
-    } else {
-        print_table(&HEADER, entries.iter().map(Entry::cells))?;
+    pub(super) async fn add(&mut self, admin: &Admin, consumer: Option<&str>) -> Result<(), Error> {
+        // One more entry shows whether the list is complete.
+        let wanted = self.limit.saturating_add(1).min(i32::MAX.cast_unsigned());
+        let mut ids: BTreeSet<_> = self.selector.id.iter().cloned().map(Some).collect();
+        if ids.is_empty() {
+            ids.insert(None);
+        }
+        for message_id in ids {
+            let filter =
+                InboxFilter { consumer: consumer.map(str::to_owned), message_id, completed: self.completed };
+            // The rows of the inbox do not record their aggregates.
+            if self.selector.aggregate.is_empty() {
+                self.entries.extend(inbox_rows(admin, &filter, wanted).await?.into_iter().map(Entry::Row));
+            }
+            let InboxFilter { consumer, message_id, .. } = filter;
+            let aggregates = self.selector.aggregate.clone();
+            let selection = Selection { consumer, message_id, aggregates, ..Selection::default() };
+            if let Err(error) = add_deferred(admin, &selection, wanted, &mut self.entries).await {
+                self.failure.get_or_insert(error.into());
+            }
+        }
+        Ok(())
     }
-    if is_cut {
-        notice(&format!("listed the first {limit}; raise --limit to list more"));
+
+    /// Adds the entries of a described consumer, unless its inbox is in the database of `listed`.
+    pub(super) async fn add_described(&mut self, config: &Config, consumer: &Consumer, listed: &Admin) {
+        let added = async {
+            let admin = connect(config, Some(&consumer.name)).await?;
+            if admin.endpoint() != listed.endpoint()
+                || admin.server().database() != listed.server().database()
+            {
+                self.add(&admin, Some(&consumer.name)).await?;
+            }
+            anyhow::Ok(())
+        };
+        if let Err(error) =
+            added.await.with_context(|| format!("read the inbox of the consumer {:?}", consumer.name))
+        {
+            self.failure.get_or_insert(error);
+        }
     }
-    added.context("list everything")?;
-    Ok(ExitCode::SUCCESS)
+
+    /// Lists the stopped messages first, so that the followers of a busy aggregate cannot push them beyond the limit.
+    pub(super) fn print(self, json: bool) -> anyhow::Result<ExitCode> {
+        let Self { mut entries, limit, failure, .. } = self;
+        entries
+            .sort_by_cached_key(|entry| (entry.row().status != "stopped", entry.row().received_at.clone()));
+        let is_cut = entries.len() > limit as usize;
+        entries.truncate(limit as usize);
+        if json {
+            print_json(&entries)?;
+        } else {
+            print_table(&HEADER, entries.iter().map(Entry::cells))?;
+        }
+        if is_cut {
+            notice(&format!("listed the first {limit}; raise --limit to list more"));
+        }
+        failure.map_or(Ok(ExitCode::SUCCESS), Err).context("list everything")
+    }
 }
 
 async fn add_deferred(

@@ -11,24 +11,46 @@ mod target;
 use std::cmp::Reverse;
 use std::process::ExitCode;
 
-use anyhow::bail;
-use postrider_config::{Config, ConfigError};
-use postrider_postgres::{Admin, Prunable, Server, preflight};
+use anyhow::{bail, ensure};
+use postrider_config::{Config, InboxLocation};
+use postrider_postgres::{Admin, Prunable, preflight};
+use postrider_terminal::notice;
+use postrider_terminal::table::quoted_list;
 
 use self::arguments::Inbox;
 use self::deferred::{Extent, Naming};
+use self::list::List;
 use self::target::{Target, resolve, source_to_change};
-use crate::inboxes::{NO_INBOX, server_of};
+use crate::inboxes::{self, NO_INBOX};
 
 /// Runs a subcommand of `postrider inbox`.
 pub(crate) async fn inbox(config: &Config, command: &Inbox) -> anyhow::Result<ExitCode> {
-    let admin = &Admin::connect(&server(config, command)?).await?;
-    if !preflight::has_inbox(admin).await? {
+    let admin = &Box::pin(connect(config, command)).await?;
+    let has_inbox = preflight::has_inbox(admin).await?;
+    let mut elsewhere = Vec::new();
+    if named_consumer(command).is_none() {
+        elsewhere.extend(
+            config.consumers.iter().filter(|consumer| matches!(consumer.inbox, InboxLocation::Other(_))),
+        );
+    }
+    let is_list = matches!(command, Inbox::List { .. });
+    if !has_inbox && (elsewhere.is_empty() || !is_list) {
+        ensure!(
+            elsewhere.is_empty(),
+            "choose an inbox: give --consumer with the name of a described consumer"
+        );
         bail!(NO_INBOX);
     }
     match command {
         Inbox::List { consumer, all_states, limit, output, filter } => {
-            list::list(admin, consumer.as_deref(), filter, *all_states, *limit, output.json).await
+            let mut list = List::new(filter, *all_states, *limit);
+            if has_inbox {
+                list.add(admin, consumer.as_deref()).await?;
+            }
+            for consumer in elsewhere {
+                Box::pin(list.add_described(config, consumer, admin)).await;
+            }
+            list.print(output.json)
         }
         Inbox::Show { messages, source, payload, output } => {
             let targets = resolve(admin, messages, source.as_deref()).await?;
@@ -74,15 +96,33 @@ pub(crate) async fn inbox(config: &Config, command: &Inbox) -> anyhow::Result<Ex
     }
 }
 
-/// The database of the consumer that the command names.
-pub(crate) fn server(config: &Config, command: &Inbox) -> Result<Server, ConfigError> {
-    let name = match command {
-        Inbox::List { consumer, .. } | Inbox::Prune { consumer, .. } => consumer.as_ref(),
+/// Connects to the database of the consumer that the command names. Looking at an inbox does not need the outbox.
+async fn connect(config: &Config, command: &Inbox) -> anyhow::Result<Admin> {
+    let described: Vec<String> = config.consumers.iter().map(|consumer| consumer.name.clone()).collect();
+    if let Some(name) = named_consumer(command)
+        && !described.is_empty()
+        && !described.iter().any(|other| other == name)
+    {
+        notice(&format!(
+            "this configuration describes {}, but not {name:?}, so the inbox in the database of postgres.url is used; \
+             if another relay describes that consumer, use its configuration",
+            quoted_list(&described)
+        ));
+    }
+    if matches!(command, Inbox::List { .. } | Inbox::Show { .. }) {
+        inboxes::connect(config, named_consumer(command)).await
+    } else {
+        inboxes::connect_to_change(config, named_consumer(command)).await
+    }
+}
+
+fn named_consumer(command: &Inbox) -> Option<&str> {
+    match command {
+        Inbox::List { consumer, .. } | Inbox::Prune { consumer, .. } => consumer.as_deref(),
         Inbox::Show { messages, .. } | Inbox::Retry { messages, .. } | Inbox::Discard { messages, .. } => {
             Some(&messages.consumer)
         }
-    };
-    server_of(config, name.map(String::as_str))
+    }
 }
 
 /// Applies `action` to each item, and returns the last exit code that is not 0.

@@ -1,6 +1,7 @@
 //! `postrider init`: creates or upgrades the database objects.
 
 pub(crate) mod arguments;
+mod consumers;
 mod left_out;
 mod own_poller;
 mod summary;
@@ -11,7 +12,9 @@ use std::process::ExitCode;
 
 use anyhow::bail;
 use postrider_config::{Config, build};
+use postrider_lookup::broker::check_broker;
 use postrider_postgres::connect::roles::{CONSUMER, RoleNames};
+use postrider_postgres::preflight::identity::Identity;
 use postrider_postgres::preflight::{self, Intent};
 use postrider_postgres::{Admin, Backfill, Planned, RelayTarget, Skipped, Source, marking, setup, source};
 use postrider_relay::RowFilter;
@@ -22,6 +25,7 @@ use postrider_terminal::{notice, print, print_stderr, report};
 use self::arguments::{Existing, Init, SourceName};
 use self::summary::{Summary, print_main_objects, table_list};
 use self::table_changes::{TableChanges, is_gap_of_added_table};
+use crate::arguments::{Output, SlotCreation};
 use crate::connection::{self, check_configuration};
 use crate::setup::{backfill, existing_rows};
 
@@ -57,6 +61,26 @@ pub(crate) async fn init(config: &Config, args: &Init) -> anyhow::Result<ExitCod
     report::run(args.output.json, keys, Box::pin(run_steps(config, args))).await
 }
 
+/// Runs `postrider init --existing skip`.
+pub(crate) async fn set_up_without_old_rows(
+    config: &Config,
+    source: Source,
+    creation: SlotCreation,
+) -> anyhow::Result<ExitCode> {
+    let args = Init {
+        dry_run: false,
+        inbox: false,
+        roles: false,
+        source: (source == Source::Polling).then_some(SourceName::Polling),
+        existing: Some(Existing::Skip),
+        subscribers_ready: false,
+        verbose: false,
+        creation,
+        output: Output::default(),
+    };
+    init(config, &args).await
+}
+
 /// Prints what the database now has, followed by the next command to run.
 async fn run_steps(config: &Config, init: &Init) -> anyhow::Result<ExitCode> {
     if init.inbox {
@@ -75,6 +99,12 @@ async fn run_steps(config: &Config, init: &Init) -> anyhow::Result<ExitCode> {
     if plan.backfill.is_some() {
         // Validate the broker settings before creating anything.
         build::publisher(config)?;
+    }
+    match check_broker(config, &admin).await {
+        Err(error) if plan.backfill.is_some() => return Err(error.into()),
+        // A deployment runs this command before an operator can decide, so it neither fails nor changes the brokers.
+        Err(postrider_postgres::Error::Stop(problem)) => notice(&problem.to_string()),
+        _ => {}
     }
     if init.roles {
         setup::check_role_creation(&admin, &target, plan.source).await?;
@@ -172,6 +202,7 @@ async fn install(
     }
     summary.print_schema();
     preflight::start_counting_deletions(admin, target.slot()).await?;
+    Identity::assign(admin, target.slot()).await?;
     if plan.expects_no_rows {
         existing_rows::record_late_arrivals(admin, target).await?;
     }
@@ -320,6 +351,9 @@ async fn handle_existing_rows(
     let inspection = preflight::inspect(admin, &target).await?;
     let is_repeated = !plan.is_new() && left_out::has_finished_backfill(&inspection);
     let has_added_rows = inspection.gaps().iter().any(|gap| is_gap_of_added_table(gap, &target));
+    if init.existing == Some(Existing::Publish) && inspection.check_backfill_done(&target).is_err() {
+        Box::pin(consumers::require_queues(config, admin)).await?;
+    }
     if init.existing != Some(Existing::Publish) {
         inspection.check_backfill_done(&target).map_err(postrider_postgres::Error::from)?;
         Box::pin(table_changes.report_gaps(admin, &target, init.existing == Some(Existing::Skip))).await?;

@@ -15,7 +15,7 @@ use serde::Serialize;
 use crate::exit::exit_code;
 use crate::inboxes::rows::inbox_rows;
 use crate::inboxes::rows::{InboxFilter, InboxRow, inbox_retry};
-use crate::inboxes::{NO_INBOX, server_of};
+use crate::inboxes::{NO_INBOX, connect_to_change};
 
 /// Sends one message back, or returns the reason why it stays parked.
 ///
@@ -80,7 +80,7 @@ impl InboxCheck {
             notice("postgres.url is not set, so the messages are not checked against an inbox");
             return Ok(Self { admin: None, consumer, unknown_consumer: false });
         }
-        let admin = Admin::connect(&server_of(config, consumer.as_deref())?).await?;
+        let admin = Box::pin(connect_to_change(config, consumer.as_deref())).await?;
         if preflight::has_inbox(&admin).await? {
             let unknown_consumer = match &consumer {
                 Some(name) => inbox_rows(&admin, &all_states(Some(name), None), 1).await?.is_empty(),

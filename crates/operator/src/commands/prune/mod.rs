@@ -70,14 +70,15 @@ pub(crate) async fn prune(config: &Config, args: &Prune) -> anyhow::Result<ExitC
         }
         print_json(&tables)?;
     }
-    Ok(exit_code(clearance.held_by.is_empty() && has_pruned_inboxes))
+    let needs_decision = tables.iter().any(|table| table.needs_decision);
+    Ok(exit_code(clearance.held_by.is_empty() && has_pruned_inboxes && !needs_decision))
 }
 
 /// Returns false if an inbox could not be pruned.
 async fn prune_inboxes(admin: &Admin, config: &Config, age: Duration, args: &Prune) -> anyhow::Result<bool> {
     let mut is_done = true;
     for consumer in config.consumers.iter().filter(|consumer| consumer.has_inbox()) {
-        match pruning::prune_inbox(admin, consumer, age, !args.yes).await {
+        match pruning::prune_inbox(config, admin, consumer, age, !args.yes).await {
             Ok(rows) => {
                 let verb = if args.yes { "deleted" } else { "would delete" };
                 let line = format!("inbox of {}: {verb} {}", escape(&consumer.name), count(rows, "row"));
@@ -94,7 +95,9 @@ async fn prune_inboxes(admin: &Admin, config: &Config, age: Duration, args: &Pru
 
 /// Formats the result for one table.
 fn line(pruned: &Pruned, counts_only: bool) -> String {
-    let Pruned { table, rows, partitions, waiting, quarantined, recent, held_by } = pruned;
+    let Pruned {
+        table, rows, partitions, waiting, quarantined, recent, filtered, undecided, held_by, ..
+    } = pruned;
     let verb = if counts_only { "would delete" } else { "deleted" };
     let mut parts = vec![format!("{}: {verb} {}", escape(table), count(*rows, "row"))];
     if !partitions.is_empty() {
@@ -115,6 +118,15 @@ fn line(pruned: &Pruned, counts_only: bool) -> String {
     }
     if *recent > 0 {
         parts.push(format!("kept {} that may have been written within --older-than", count(*recent, "row")));
+    }
+    if *filtered > 0 {
+        parts.push(format!(
+            "kept {} that outbox.only leaves out, which only you can delete",
+            count(*filtered, "old row")
+        ));
+    }
+    if *undecided > 0 {
+        parts.push(format!("kept {} that may not have been sent", count(*undecided, "old row")));
     }
     parts.extend_from_slice(held_by);
     parts.join("; ")

@@ -20,6 +20,7 @@ pub(crate) async fn queue(config: &Config, Queue::Declare(args): &Queue) -> anyh
     let topology = Topology {
         queue: args.name.clone(),
         patterns: args.bind.clone(),
+        owner: None,
         partitions: partitions(
             config,
             args.partitions.and_then(NonZeroU16::new),

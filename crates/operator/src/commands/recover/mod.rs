@@ -8,6 +8,7 @@ pub(crate) mod arguments;
 use std::process::ExitCode;
 
 use postrider_config::{Config, build};
+use postrider_lookup::broker::check_broker;
 use postrider_postgres::preflight::{self, Intent, tables};
 use postrider_postgres::source::{self, SlotProof};
 use postrider_postgres::{
@@ -25,13 +26,21 @@ use crate::connection::{check_event_times, connect_to_relay};
 use crate::exit::{exit_code, unconfirmed};
 use crate::setup::backfill;
 
-/// Runs `postrider recover`. With `--json`, its steps add to one report, which begins with these keys.
+/// Runs `postrider recover`.
 pub(crate) async fn recover(config: &Config, args: &Recover) -> anyhow::Result<ExitCode> {
+    with_report(args, Box::pin(run_steps(config, args))).await
+}
+
+/// With `--json`, the steps add to one report, which begins with these keys and is printed even if they fail.
+pub(crate) async fn with_report(
+    args: &Recover,
+    steps: impl Future<Output = anyhow::Result<ExitCode>>,
+) -> anyhow::Result<ExitCode> {
     let keys = json!({
         "dry_run": args.dry_run, "problem": null, "events": 0, "objects": [], "sent": 0, "quarantined": 0,
         "dismissed": [],
     });
-    report::run(args.output.json, keys, Box::pin(run_steps(config, args))).await
+    report::run(args.output.json, keys, steps).await
 }
 
 /// Resumes an interrupted backfill, then repairs the slot and its gaps.
@@ -41,6 +50,9 @@ async fn run_steps(config: &Config, args: &Recover) -> anyhow::Result<ExitCode> 
         build::publisher(config)?;
     }
     let admin = connect_to_relay(config, Intent::SetUp).await?;
+    if !args.dismiss {
+        check_broker(config, &admin).await?;
+    }
     if args.margin.is_some() {
         check_event_times(&admin, &target).await?;
     }
@@ -85,6 +97,12 @@ async fn run_steps(config: &Config, args: &Recover) -> anyhow::Result<ExitCode> 
         return dismiss(&admin, &target, args.yes).await;
     }
     print_caveats(&backfill_config, &inspection, &recovery);
+    for (table, time) in source::given_up_before(&admin, &target, &inspection).await? {
+        notice(&format!(
+            "the rows of {table} from before {time} are left out, because they were delivered or given up; if the application backdates its \
+             events, send those with postrider replay"
+        ));
+    }
     if args.dry_run {
         if source::is_backfill_order_approximate(&admin, &target, &recovery.backfill).await? {
             notice(APPROXIMATE_ORDER);

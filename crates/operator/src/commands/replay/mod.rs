@@ -3,6 +3,7 @@
 pub(crate) mod arguments;
 mod choice;
 mod destination;
+mod forgotten;
 
 use std::process::ExitCode;
 
@@ -18,7 +19,7 @@ use self::choice::Choice;
 use self::destination::Destination;
 use crate::connection::connect_to_relay;
 use crate::decisions::requests::check_relay_reads_requests;
-use crate::exit::exit_code;
+use crate::exit::{exit_code, unconfirmed};
 use crate::replays::control::{cancel_replay, start_replay};
 use crate::replays::plan::{ReplayTo, parked_replay_rows};
 use crate::replays::submission::{Interruption, Submission};
@@ -79,7 +80,12 @@ pub(crate) async fn replay(config: &Config, replay: &Replay) -> anyhow::Result<E
     let admin = connect_to_relay(config, Intent::UseTables).await?;
     preflight::require_set_up(&admin).await?;
     let destination = Destination::find(&admin, config, replay).await?;
-    let (choice, output) = Box::pin(choice::choose(&admin, &target, config, replay, &destination)).await?;
+    let (mut choice, output) =
+        Box::pin(choice::choose(&admin, &target, config, replay, &destination)).await?;
+    match Box::pin(forgotten::check(&admin, config, replay, &mut choice.plan)).await? {
+        Some(problem) if !replay.dry_run => return Ok(unconfirmed(&format!("nothing was sent: {problem}"))),
+        problem => choice.problems.extend(problem),
+    }
     if !choice.plan.is_empty() && !replay.dry_run {
         return send(&admin, &target, config, replay, destination.to(), choice, output).await;
     }
@@ -149,7 +155,8 @@ async fn send(
     if let Some(interruption) = interruption {
         problems.push(explain(admin, target, &submission, interruption, plan.len()).await);
     } else {
-        let is_complete = problems.is_empty() && parked.is_empty();
+        // Pruned events are one of the problems, but say nothing about the delivery of the others.
+        let is_complete = problems.len() == usize::from(output.pruned_until.is_some()) && parked.is_empty();
         problems.extend(conclude(config, &output, &submission, replay, is_complete)?);
     }
     problems.extend(explain_parked(&parked, to));
@@ -195,10 +202,11 @@ fn conclude(
     if is_complete && problem.is_none() {
         let is_all = unrouted + scheduled + dropped == 0 && output.withdrawn + output.discarded == 0;
         let events = if is_all { "all events" } else { "all other events" };
+        let unpruned = if output.pruned_until.is_some() { " that have not been pruned" } else { "" };
         let needs_queue =
             config.rabbitmq.optional_keys.is_empty() || replay.queue.is_some() || replay.exchange.is_some();
         print(&format!(
-            "{events} were delivered{}\n",
+            "{events}{unpruned} were delivered{}\n",
             if needs_queue { "" } else { ", or need no subscriber" }
         ))?;
     }

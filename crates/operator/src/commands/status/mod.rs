@@ -1,8 +1,9 @@
-//! `postrider status`: shows the state of the event source, the quarantine and the running relay.
+//! `postrider status`: shows the state of the event source, the quarantine, the running relay and the consumers.
 //!
 //! PostgreSQL and the relay are queried independently, so that either can be shown while the other is down.
 
 pub(crate) mod arguments;
+mod consumers;
 mod live;
 mod page;
 mod watch;
@@ -11,6 +12,7 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use postrider_config::{Config, build};
+use postrider_lookup::watch::{Reading, Watcher};
 use postrider_postgres::marking::{LeftOut, Unmarked};
 use postrider_postgres::preflight::{self, Intent};
 use postrider_postgres::quarantine::view;
@@ -27,7 +29,8 @@ use crate::connection::check_configuration;
 use crate::exit::exit_code;
 use crate::relay_status::local_relay_status;
 
-/// The search for rows that were left out can read the whole outbox, so `--watch` repeats it only this often.
+/// The search for rows that were left out can read the whole outbox, and reading the consumers queries each
+/// inbox, so `--watch` repeats them only this often.
 const SEARCH_EVERY: Duration = Duration::from_secs(60);
 
 /// The collected status, and the output of `--json`.
@@ -63,6 +66,8 @@ struct Report {
     /// The relay's `/status` response, or null if it is unreachable.
     relay: Option<status::Status>,
     relay_error: Option<String>,
+    /// Null if none is described, or if neither the relay nor PostgreSQL answers.
+    consumers: Option<Reading>,
 }
 
 #[derive(Clone, Default, Serialize)]
@@ -109,7 +114,15 @@ pub(crate) async fn status(config: &Config, args: Status) -> anyhow::Result<Exit
         return live::live(config).await;
     }
     let (server, target) = (build::server(config)?, build::target(config)?);
-    let mut collector = Collector { config, server, target, admin: None, last_search: None };
+    let mut collector = Collector {
+        config,
+        server,
+        target,
+        admin: None,
+        last_search: None,
+        watcher: Watcher::default(),
+        last_reading: None,
+    };
     if let Some(seconds) = args.watch {
         watch::watch(&mut collector, Duration::from_secs(seconds), args.output.json).await?;
         return Ok(ExitCode::SUCCESS);
@@ -130,6 +143,8 @@ struct Collector<'a> {
     target: RelayTarget,
     admin: Option<Admin>,
     last_search: Option<(LeftOutSearch, Instant)>,
+    watcher: Watcher,
+    last_reading: Option<Reading>,
 }
 
 impl Collector<'_> {
@@ -142,6 +157,7 @@ impl Collector<'_> {
         if !report.is_before_init {
             report.search = Box::pin(self.search_left_out_rows()).await;
         }
+        report.consumers = Box::pin(self.read_consumers(relay.as_ref().ok())).await;
         match relay {
             Ok(relay) => {
                 // Only the relay knows about a failure that has left no receipt.
@@ -150,6 +166,18 @@ impl Collector<'_> {
             }
             Err(error) => Report { relay_error: Some(error), ..report },
         }
+    }
+
+    /// Prefers the active relay's reading, on which the alerts are based, unless that leaves out the errors.
+    async fn read_consumers(&mut self, relay: Option<&status::Status>) -> Option<Reading> {
+        let of_relay = relay.and_then(|relay| relay.consumers.clone());
+        let is_complete = of_relay.is_some() && relay.is_some_and(|relay| !relay.anonymous);
+        let admin = self.admin.as_ref().filter(|_| !is_complete && !self.config.consumers.is_empty());
+        let Some(admin) = admin else { return of_relay };
+        if self.last_reading.as_ref().is_none_or(|reading| reading.age() >= SEARCH_EVERY) {
+            self.last_reading = Some(self.watcher.read(self.config, Ok(admin)).await);
+        }
+        self.last_reading.clone()
     }
 
     async fn search_left_out_rows(&mut self) -> LeftOutSearch {

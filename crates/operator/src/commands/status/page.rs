@@ -75,7 +75,7 @@ pub(super) fn page(report: &Report, name: &str) -> String {
         (Some(relay), _) => lines.extend(relay_lines(relay)),
         (None, error) => lines.push(("relay", or_dash(error.as_ref()))),
     }
-    render(&lines)
+    render(&lines) + &report.consumers.as_ref().map_or_default(super::consumers::text)
 }
 
 fn render(lines: &[(&str, String)]) -> String {
@@ -174,6 +174,10 @@ fn relay_lines(relay: &Status) -> Vec<(&'static str, String)> {
         lines.push(("in flight", summary));
     }
     lines.extend(waiting_lines(relay));
+    if relay.pruning_stopped {
+        let trouble = "the last attempt to prune failed or was held back; the relay's log has the cause";
+        lines.push(("trouble", trouble.to_owned()));
+    }
     let status::Events { published, published_per_s, retried, .. } = &relay.events;
     let rate = format!(
         "{} in {} s, now {published_per_s} per second",
@@ -295,6 +299,7 @@ mod tests {
             table_warnings: Vec::new(),
             search: LeftOutSearch::default(),
             is_before_init: false,
+            consumers: None,
             quarantine: Some(Undelivered {
                 parked: 12,
                 released: 3,

@@ -14,6 +14,9 @@ pub(crate) struct Verify {
     /// Send the missing events again
     #[arg(long)]
     pub(crate) repair: bool,
+    /// Also send a missing event if the consumer has a later one of its aggregate
+    #[arg(long, requires = "repair")]
+    pub(crate) out_of_order: bool,
     /// Count only the consumer's messages from this source (default: all of its sources)
     #[arg(long, value_name = "SOURCE", requires = "consumer")]
     pub(crate) source: Option<String>,

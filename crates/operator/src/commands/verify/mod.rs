@@ -3,10 +3,12 @@
 //! The inbox alone says which events are handled. For the others, the states of `find` say whether the relay still has them.
 
 pub(crate) mod arguments;
+mod order;
 mod repair;
 mod report;
 mod subjects;
 
+use std::collections::HashSet;
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -149,9 +151,20 @@ impl Run<'_> {
         {
             outcome.pruned_until = None;
         }
-        let destination = repair::destination(subject, &outcome.missing, length.as_ref());
+        let hash_exchange = repair::hash_exchange(subject.section, length.as_ref());
+        let destination = repair::destination(subject, &outcome.missing, hash_exchange.as_deref());
         let repair = if args.repair {
-            Some(repair::send((admin, target, config), &scan, &outcome.missing, destination).await?)
+            let overtaken = if args.out_of_order {
+                HashSet::new()
+            } else {
+                let queued = length.as_ref().filter(|length| length.messages > 0).map(|_| subject.bind);
+                let progress = order::Progress { inbox: &inbox, queued };
+                Box::pin(order::overtaken((admin, config), &scan, &outcome.missing, &progress)).await?
+            };
+            Some(
+                repair::send((admin, target, config), &scan, &outcome.missing, &overtaken, destination)
+                    .await?,
+            )
         } else {
             None
         };
@@ -179,7 +192,7 @@ impl Run<'_> {
     async fn connect_inbox(&self, subject: &Subject<'_>) -> anyhow::Result<Admin> {
         let url = self.args.inbox_url.as_deref().or(self.loaded.inbox_url.as_ref().map(SecretUrl::expose));
         let own = match (subject.section, url) {
-            (Some(section), _) => connect_inbox(section, self.admin).await?,
+            (Some(section), _) => connect_inbox(&self.loaded.config, section, self.admin).await?,
             (None, Some(url)) => Some(subjects::connect(url).await?),
             (None, None) => None,
         };

@@ -1,6 +1,8 @@
 //! `verify --repair`: replays exactly the missing events, in the order of a replay. Also builds that command for a report.
 
-use postrider_config::{Config, Loaded, SecretUrl};
+use std::collections::HashSet;
+
+use postrider_config::{Config, Consumer, Loaded, SecretUrl};
 use postrider_lookup::comparison::missing::{Missing, Part};
 use postrider_lookup::comparison::subject::Subject;
 use postrider_lookup::events::EventFilter;
@@ -13,6 +15,7 @@ use postrider_terminal::table::count;
 use tokio_postgres::Row;
 
 use super::arguments::Verify;
+use super::order::{RowId, plan_selection, table_number};
 use crate::replays::plan::{ReplayPlan, ReplayTo};
 use crate::replays::send_plan;
 
@@ -29,20 +32,25 @@ pub(super) struct Repair {
 pub(super) fn destination<'a>(
     subject: &Subject<'a>,
     missing: &Missing,
-    length: Option<&'a QueueLength>,
+    hash_exchange: Option<&'a str>,
 ) -> Option<ReplayTo<'a>> {
     let queue = subject.replay_queue().filter(|_| !missing.has_extra_route)?;
-    match length.and_then(|length| length.hash_exchange.as_deref()) {
-        Some(exchange) => Some(ReplayTo::Exchange(exchange)),
-        None if subject.section.is_some_and(|section| section.partitions.is_some()) => None,
-        None => Some(ReplayTo::Queue(queue)),
-    }
+    Some(hash_exchange.map_or(ReplayTo::Queue(queue), ReplayTo::Exchange))
 }
 
+/// The exchange of the consumer's partitions. If the broker has not told, for lack of a permission perhaps, its section does.
+pub(super) fn hash_exchange(section: Option<&Consumer>, length: Option<&QueueLength>) -> Option<String> {
+    let described = section.filter(|section| section.partitions.is_some());
+    let found = length.and_then(|length| length.hash_exchange.clone());
+    found.or_else(|| described.map(|section| format!("{}.partitions", section.queue)))
+}
+
+/// Sends the missing events, apart from those that are `overtaken`.
 pub(super) async fn send(
     (admin, target, config): (&Admin, &RelayTarget, &Config),
     scan: &Scan<'_>,
     missing: &Missing,
+    overtaken: &HashSet<RowId>,
     destination: Option<ReplayTo<'_>>,
 ) -> anyhow::Result<Repair> {
     let replays = match destination {
@@ -51,7 +59,14 @@ pub(super) async fn send(
     };
     let mut repair = Repair::default();
     for (part, to) in replays.into_iter().filter(|(part, _)| missing.has_any(*part)) {
-        let plan = Box::pin(plan_replay(admin, scan, |table, id| missing.contains(part, table, id))).await?;
+        let is_wanted = |table: u32, id: &str| {
+            missing.contains(part, table_number(scan, table), id)
+                && !overtaken.contains(&(table, id.to_owned()))
+        };
+        let plan = Box::pin(plan_replay(admin, scan, is_wanted)).await?;
+        if plan.is_empty() {
+            continue;
+        }
         let (events, problems) = Box::pin(send_plan(admin, target, config, plan, to)).await?;
         repair.events += events;
         repair.problems = problems;
@@ -59,8 +74,17 @@ pub(super) async fn send(
             return Ok(repair);
         }
     }
-    if repair.events < missing.events {
-        let events = count(missing.events - repair.events, "event");
+    let left_out = overtaken.len() as u64;
+    if let Some((_, example)) = overtaken.iter().min() {
+        repair.problems.push(format!(
+            "left out {}, such as {example:?}, because the consumer has a later event of the same aggregate, or may have one \
+             in its queue. To send them after that, add --out-of-order. To have them all handled again in order, use postrider \
+             consumers start --forget-handled",
+            count(left_out, "missing event")
+        ));
+    }
+    if repair.events + left_out < missing.events {
+        let events = count(missing.events - repair.events - left_out, "event");
         repair
             .problems
             .push(format!("{events} could not be sent: the outbox row was deleted or changed meanwhile"));
@@ -68,22 +92,16 @@ pub(super) async fn send(
     Ok(repair)
 }
 
-/// Plans the replay of those selected rows that `is_wanted` accepts. It gets the number of the row's table and the row's id.
+/// Plans the replay of those selected rows that `is_wanted` accepts. It gets the OID of the row's table and the row's id.
 async fn plan_replay(
     admin: &Admin,
     scan: &Scan<'_>,
-    is_wanted: impl Fn(usize, &str) -> bool,
+    is_wanted: impl Fn(u32, &str) -> bool,
 ) -> Result<ReplayPlan, Error> {
-    let tables = scan.selections();
-    let number = |outbox: &Outbox| {
-        tables.iter().position(|(own, _)| own.oid == outbox.oid).expect("the plan has the scan's tables")
-    };
-    let outboxes = tables.iter().map(|(outbox, _)| (*outbox).clone()).collect();
-    let condition = |outbox: &Outbox| tables[number(outbox)].1.to_owned();
-    let mut plan = ReplayPlan::read(admin, outboxes, condition).await?;
+    let mut plan = plan_selection(admin, scan).await?;
     let read = |outbox: &Outbox| Some(format!("{} as id", selectable_id(outbox)));
     let is_unwanted = |outbox: &Outbox, _: usize, row: &Row| {
-        !row.get::<_, Option<&str>>("id").is_some_and(|id| is_wanted(number(outbox), id))
+        !row.get::<_, Option<&str>>("id").is_some_and(|id| is_wanted(outbox.oid, id))
     };
     plan.remove_if(admin, "look for the events", read, is_unwanted, &mut |_| {}).await?;
     Ok(plan)
@@ -117,4 +135,25 @@ pub(super) fn command(
         .chain(one("--until", &filter.until));
     let command = loaded.options.add_to(ShellCommand::new("postrider verify").flags("--repair"));
     options.fold(command, |command, (name, value)| command.option(name, &value))
+}
+
+#[cfg(test)]
+mod tests {
+    use postrider_config::Sources;
+
+    use super::*;
+
+    #[test]
+    fn described_partitions_are_reached_although_the_broker_refuses_to_show_them() -> anyhow::Result<()> {
+        let file = tempfile::NamedTempFile::new()?.into_temp_path();
+        std::fs::write(
+            &file,
+            "[[consumer]]\nname = 'a'\nbind = '#'\npartitions = 2\n[[consumer]]\nname = 'b'\nbind = '#'",
+        )?;
+        let config = Sources { file: Some(file.to_path_buf()), ..Sources::default() }.load()?.config;
+        let found: Vec<_> =
+            config.consumers.iter().map(|section| hash_exchange(Some(section), None)).collect();
+        assert_eq!(found, [Some("a.partitions".to_owned()), None]);
+        Ok(())
+    }
 }

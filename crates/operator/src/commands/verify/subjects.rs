@@ -50,6 +50,7 @@ fn of_options<'a>(name: &'a str, args: &'a Verify) -> Subject<'a> {
         bind: &args.bind,
         exchange: args.exchange.as_deref(),
         queue: args.queue.as_deref(),
+        owed: Vec::new(),
         since: None,
         awaits_history: false,
         section: None,

@@ -43,6 +43,30 @@ pub(in crate::marking) async fn undecided_rows(
     Ok(Some(may_be_in(Ranges::Undecided, slot, outbox)))
 }
 
+/// An SQL condition that holds if the row `o` may have existed when a range ended about which nobody has decided. Unlike
+/// [`undecided_rows`], it reads the ranges only once, and judges the row's age by the best evidence.
+pub(crate) fn may_be_undecided(slot: &str, outbox: &Outbox) -> String {
+    let latest = |bound: &str| {
+        format!(
+            "(select max({bound}) from postrider.relay relay, lateral ({}) span
+              where relay.slot = {} and span.empty is not true and {})",
+            ranges_of("relay"),
+            literal(slot),
+            Ranges::Undecided.includes("relay", "span")
+        )
+    };
+    let end_xid = latest(
+        "case when (span.cluster <> (select system_identifier::text from pg_control_system())) is not true then span.to end",
+    );
+    let end_time = latest("coalesce(span.at, relay.created_at)");
+    format!(
+        "({end_time} is not null and ({} < {end_xid} or coalesce({} <= {end_time}, {})))",
+        full_xid("o.xmin"),
+        outbox.recorded_time(),
+        may_have_changed(slot, outbox)
+    )
+}
+
 /// An SQL condition that holds if the relay may have skipped the row `o`.
 pub fn may_be_skipped(slot: &str, outbox: &Outbox) -> String {
     may_be_in(Ranges::All, slot, outbox)
@@ -89,16 +113,20 @@ pub fn may_be_given_up(slot: &str, outbox: &Outbox) -> String {
 ///   restored row, and every row whose event time is at or before the end of the range.
 /// - A range from release 0.3 does not name its cluster, so the lower bound of a range is never applied to a restored row.
 fn may_be_in(ranges: Ranges, slot: &str, outbox: &Outbox) -> String {
-    let (xid, is_restored) = (full_xid("o.xmin"), may_be_restored());
+    let (xid, is_restored) = (full_xid("o.xmin"), may_be_restored(outbox));
     let is_foreign = "span.cluster <> (select system_identifier::text from pg_control_system())";
     let is_in_table = "coalesce(span.relation, o.tableoid) = o.tableoid";
     let is_after_start = format!("{is_foreign} or {is_in_table} and ({xid} >= span.from or {is_restored})");
     let is_before_end = format!("case when {is_foreign} then {is_restored} else {xid} < span.to end");
-    let end_time = "coalesce(span.at, case when span.from = 0 then relay.created_at end)";
+    // The ranges are read once, and not for each row.
     format!(
-        "exists (select from postrider.relay relay, lateral ({all_ranges}) span
-           where relay.slot = {name} and span.empty is not true and {is_considered}
-             and ({is_after_start}) and ({is_before_end} or coalesce({row_time} <= {end_time}, {without_time})))",
+        "exists (
+           with span as materialized (
+             select span.*, coalesce(span.at, case when span.from = 0 then relay.created_at end) as end_time
+             from postrider.relay relay, lateral ({all_ranges}) span
+             where relay.slot = {name} and span.empty is not true and {is_considered})
+           select from span
+           where ({is_after_start}) and ({is_before_end} or coalesce({row_time} <= span.end_time, {without_time})))",
         all_ranges = ranges_of("relay"),
         name = literal(slot),
         is_considered = ranges.includes("relay", "span"),
@@ -170,34 +198,35 @@ fn ranges_of(relay: &str) -> String {
 /// update only after some seconds, and none from before a crash, a promotion or the restore of a dump. A restored row
 /// therefore also counts as changed.
 pub fn may_have_changed(slot: &str, outbox: &Outbox) -> String {
-    may_have_changed_since(&format!("coalesce({}, {})", event_time(outbox), relay_created(slot)))
+    may_have_changed_since(outbox, &format!("coalesce({}, {})", event_time(outbox), relay_created(slot)))
 }
 
 /// Like [`may_have_changed`], but judges the row's age by the best evidence, and ignores changes from before the relay.
 pub fn may_have_changed_after_reading(slot: &str, outbox: &Outbox) -> String {
-    may_have_changed_since(&format!("greatest({}, {})", outbox.recorded_time(), relay_created(slot)))
+    may_have_changed_since(outbox, &format!("greatest({}, {})", outbox.recorded_time(), relay_created(slot)))
 }
 
 fn relay_created(slot: &str) -> String {
     format!("(select created_at from postrider.relay where slot = {})", literal(slot))
 }
 
-fn may_have_changed_since(time: &str) -> String {
+fn may_have_changed_since(outbox: &Outbox, time: &str) -> String {
     format!(
         "(pg_stat_get_tuples_updated(o.tableoid) > 0 or not current_setting('track_counts')::boolean
-          or exists (select from postrider.table_history(o.tableoid) h where h.stored > h.created and h.stored >= {xid})
+          or (select h.stored from postrider.table_history({relation}) h where h.stored > h.created) >= {xid}
           or {is_restored}
           or greatest(pg_last_xact_replay_timestamp(), (select stats_reset from pg_stat_archiver)) > {time}) is true",
-        is_restored = may_be_restored(),
+        relation = outbox.relation(),
+        is_restored = may_be_restored(outbox),
         xid = full_xid("o.xmin"),
     )
 }
 
 /// An SQL condition that holds if the row `o` is older than all indexes of its table. The restore of a dump loads the rows
 /// before it creates the indexes.
-fn may_be_restored() -> String {
+fn may_be_restored(outbox: &Outbox) -> String {
     let (index, row) = (full_xid("x.xmin"), full_xid("o.xmin"));
-    format!("(select min({index}) from pg_index x where x.indrelid = o.tableoid) >= {row}")
+    format!("(select min({index}) from pg_index x where x.indrelid = {}) >= {row}", outbox.relation())
 }
 
 fn event_time(outbox: &Outbox) -> String {

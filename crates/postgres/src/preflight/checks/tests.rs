@@ -287,6 +287,14 @@ fn slot_problems_have_fixes() {
 }
 
 #[test]
+fn a_dump_beside_its_original_is_not_told_to_set_up_another_relay() {
+    assert_problem(Reason::SlotKind, &[], |inspection| {
+        slot(inspection).database = Some("original".to_owned());
+        inspection.publication.as_mut().expect("a publication").oid += 1;
+    });
+}
+
+#[test]
 fn a_replaced_slot_is_detected() {
     assert_problem(Reason::SlotReplaced, &[ADOPT], |inspection| {
         slot(inspection).confirmed_flush_lsn = Some(Lsn(0x101));

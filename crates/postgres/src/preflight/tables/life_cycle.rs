@@ -49,7 +49,8 @@ pub(crate) struct Entry {
     /// The route in the latest configuration that listed the table. A relay that does not list it uses this one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) route: Option<Route>,
-    /// The hash of the other settings with which the table's messages are to be built.
+    /// The other settings with which the table's messages are to be built. The hash that release 0.14 has stored here
+    /// equals no settings, so such a table waits for the next `init` or for a relay that lists it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) mapping: Option<String>,
     /// The relay passes over the rows of this and all later transactions.
@@ -104,7 +105,7 @@ pub(crate) enum Event<'a> {
         listing: Listing<'a>,
         /// The relay was reading the table before this `init`.
         was_read: bool,
-        /// The hash of the latest relay's settings.
+        /// The latest relay's mapping.
         relay_mapping: Option<&'a str>,
         facts: Facts,
     },
@@ -149,7 +150,8 @@ pub(crate) fn next(mut entry: Entry, event: Event<'_>) -> Transition {
         Event::Listed { listing, was_read, relay_mapping, facts } => {
             let is_offered = std::mem::take(&mut entry.is_withdrawn) || entry.state == State::Added;
             // Once the relay has agreed to read the table, later settings wait for the handover like those of its own tables.
-            let is_accepted = facts.is_read && relay_mapping.is_some_and(|hash| entry.is_offered_to(hash));
+            let is_accepted =
+                facts.is_read && relay_mapping.is_some_and(|mapping| entry.is_offered_to(mapping));
             if !is_accepted {
                 entry.mapping = Some(listing.mapping.to_owned());
             }

@@ -150,7 +150,7 @@ fn polled_with_other_settings(inspection: &Inspection) -> Option<FatalProblem> {
     let differs = |entry: &Entry| {
         entry.state == State::Added
             && !entry.is_neglected()
-            && !mapping.is_some_and(|hash| entry.is_offered_to(hash))
+            && !mapping.is_some_and(|mapping| entry.is_offered_to(mapping))
     };
     let tables = comma_list(entries(inspection).filter(|(_, entry)| differs(entry)).map(|(name, _)| name));
     let what = format!("the relay sends the events of {tables} with its own settings");

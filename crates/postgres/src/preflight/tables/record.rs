@@ -1,9 +1,10 @@
-//! Reads the life cycles from `postrider.relay.coverage`, and stores their transitions.
+//! Reads the life cycles and the settings from `postrider.relay.coverage`, and stores their changes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use serde::Deserialize;
 use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
 use tokio_postgres::Row;
 use tokio_postgres::types::Type;
 
@@ -15,6 +16,9 @@ use crate::connect::sqlstate::Operation;
 use crate::error::Error;
 use crate::preflight::relay_row::COMMITS_LOCALLY;
 
+/// The values of the settings that decide what is sent or deleted, by their keys. A setting that has its default is omitted.
+pub type Settings = BTreeMap<String, String>;
+
 const READ: &str = "read the record of the outbox tables";
 const WRITE: &str = "record the outbox tables";
 
@@ -22,12 +26,25 @@ const WRITE: &str = "record the outbox tables";
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 pub(super) struct Record {
     pub(super) entries: BTreeMap<String, Entry>,
-    /// The hash of the latest relay's settings.
+    /// The settings with which the latest session builds messages; see [`Listed::new`].
     pub(super) mapping: Option<String>,
+    pub(super) settings: Option<RelaySettings>,
+    /// The settings of the last `init`, unless they are all defaults or the relay has adopted or replaced them.
+    pub(super) init_settings: Option<Settings>,
+    /// Identifies the database from which this was read, and the start of its server, in which a physical copy differs.
+    pub(super) database: String,
     /// The tables that the relay reads, by the names that it knows.
     pub(super) read: BTreeSet<String>,
     /// The tables that have a stored gap.
     pub(super) with_gap: BTreeSet<String>,
+}
+
+/// The settings of the latest relay.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
+pub(super) struct RelaySettings {
+    pub(super) values: Settings,
+    /// [`Record::database`] when it ran.
+    pub(super) database: String,
 }
 
 /// Who changes the record.
@@ -60,6 +77,35 @@ impl Record {
     pub(super) async fn read(admin: &Admin, slot: &str) -> Result<Option<Self>, Error> {
         let rows = admin.query(READ, Operation::Relay, include_str!("read.sql"), &[slot]).await?;
         rows.first().map(|row| parse(row, "record")).transpose()
+    }
+
+    /// Whether the latest session was of release 0.14 or earlier, which stores a hash in `mapping`.
+    pub(super) fn is_of_earlier_release(&self) -> bool {
+        self.mapping.as_ref().is_some_and(|mapping| !mapping.starts_with('{'))
+    }
+
+    fn note_init(&mut self, listed: &Listed) {
+        // An upgrade of the schema needs only the URL, so an `init` without settings says nothing about them.
+        if !listed.settings.is_empty() {
+            let is_running = !self.is_of_earlier_release()
+                && self.settings.as_ref().is_some_and(|relay| relay.values == listed.settings);
+            self.init_settings = (!is_running).then(|| listed.settings.clone());
+        }
+    }
+
+    fn note_takeover(&mut self, listed: &Listed) {
+        if self.is_of_earlier_release() {
+            self.settings = None;
+        }
+        self.mapping = Some(listed.mapping.clone());
+        if listed.is_relay {
+            // During a rolling update, a relay with the previous settings can take over once more.
+            if self.settings.as_ref().is_none_or(|relay| relay.values != listed.settings) {
+                self.init_settings = None;
+            }
+            self.settings =
+                Some(RelaySettings { values: listed.settings.clone(), database: self.database.clone() });
+        }
     }
 }
 
@@ -122,8 +168,11 @@ async fn decide<'a>(
     let (mut record, mut ended_gaps, mut known) = (before.clone(), Vec::new(), BTreeMap::new());
     match writer {
         Writer::Preparation => {}
-        Writer::Init => known = facts(admin, slot, names.clone()).await?,
-        Writer::Relay => record.mapping = Some(listed.mapping.clone()),
+        Writer::Init => {
+            known = facts(admin, slot, names.clone()).await?;
+            record.note_init(listed);
+        }
+        Writer::Relay => record.note_takeover(listed),
     }
     for name in names {
         let Some(event) = event_of(Table { name, facts: known.get(name).copied().unwrap_or_default() })
@@ -143,11 +192,11 @@ async fn store(admin: &Admin, slot: &str, Change { record, ended_gaps }: &Change
         let statement = include_str!("end_gaps.sql");
         admin.query_within(WRITE, Operation::Relay, QUERY_TIMEOUT, statement, &parameters).await?;
     }
-    let entries = serde_json::to_string(&record.entries).expect("an entry is plain data");
-    let parameters: [Parameter<'_>; 3] =
-        [(&slot, Type::TEXT), (&entries, Type::TEXT), (&record.mapping, Type::TEXT)];
+    let keys = json!({
+        "tables": record.entries, "mapping": record.mapping, "settings": record.settings, "init_settings": record.init_settings,
+    });
     admin
-        .query_within(WRITE, Operation::Relay, QUERY_TIMEOUT, include_str!("write.sql"), &parameters)
+        .query(WRITE, Operation::Relay, include_str!("write.sql"), &[slot, &keys.to_string()])
         .await
         .map(drop)
 }

@@ -1,4 +1,4 @@
--- Stores the life cycles $2 and the hash $3 for the relay $1.
+-- Stores the keys of the JSON object $2 in the record of the relay $1. A null removes its key.
 update postrider.relay
-set coverage = coverage || jsonb_strip_nulls(jsonb_build_object('tables', $2::text::jsonb, 'mapping', $3::text))
+set coverage = coverage - '{settings, init_settings}'::text[] || jsonb_strip_nulls($2::text::jsonb)
 where slot = $1

@@ -1,6 +1,6 @@
 -- Describes each table of the schemas $1 and the names $2, and each other table that has the trigger $3 or $4. The first of those
--- is current if it has the arguments $5. It misses changes if it lacks one of them that is a column of the table, or if it has a
--- filter that is not among them. A listed table need not exist.
+-- is current if it has the arguments $5. It misses changes if it lacks one of them that is a column of the table, or lacks any
+-- due time although they have one, or if it has a filter that is not among them. A listed table need not exist.
 with listed (schema, name) as (
     select * from unnest($1::text[], $2::text[])
 ), triggers as materialized (
@@ -29,6 +29,7 @@ select schema::text, name::text, is_listed, oid is not null as exists,
         where t.tgrelid = tables.oid and t.tgname = $3::text and (
             exists (select from pg_attribute where attrelid = t.tgrelid and attnum > 0
                 and attname::text = any ($5::text[]) and attname::text <> all (g.arguments))
+            or starts_with(($5::text[])[1], '{"due":') and position('{"due":'::bytea in t.tgargs) <> 1
             or position(nul || '{"only":'::bytea in nul || t.tgargs) > 0
                 and not exists (select from unnest(g.arguments) argument where starts_with(argument, '{"only":')))) as misses_changes
 from tables order by 1, 2

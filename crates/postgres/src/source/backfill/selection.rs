@@ -7,6 +7,7 @@ use std::time::Duration;
 use postrider_relay::Columns;
 
 use crate::connect::admin::Admin;
+use crate::connect::sqlstate::Operation;
 use crate::error::Error;
 use crate::marking::row::key::{TableKey, has_receipts};
 use crate::marking::row::mark::Mark;
@@ -14,7 +15,7 @@ use crate::outbox_table::{self, Outbox};
 use crate::preflight;
 use crate::preflight::coverage::deleted_rows::note_repair;
 use crate::preflight::coverage::full_xid;
-use crate::preflight::coverage::gap::Gap;
+use crate::preflight::coverage::gap::{Gap, GapCause};
 use crate::preflight::inspect::Inspection;
 use crate::source::backfill::records::Records;
 use crate::sql::quote::{comma_list, literal};
@@ -40,6 +41,8 @@ pub(crate) struct Selection {
     outside: BTreeSet<u32>,
     checkpoint: u64,
     checkpoint_at: Option<String>,
+    /// See [`given_up_before`].
+    given_up_before: BTreeMap<String, String>,
     /// With `outbox.published_at`, the condition for rows without a mark or a receipt, by table OID.
     unmarked: BTreeMap<u32, String>,
     records: Option<Records>,
@@ -58,8 +61,29 @@ impl Selection {
     /// An SQL condition that holds if the row `o` is selected.
     pub(super) fn condition(&self, outbox: &Outbox) -> String {
         let time = outbox.time();
-        let gaps = self.gaps.iter().map(|gap| gap.condition(time.as_deref(), self.checkpoint));
-        let terms = self.delivered.iter().map(|delivered| delivered.is_missing(outbox)).chain(gaps);
+        let unless_given_up = |term: String| match self.given_up_before.get(&outbox.name.to_string()) {
+            Some(at) => format!("({term} and ({} < {}) is not true)", outbox.written_time(), timestamp(at)),
+            None => term,
+        };
+        let gaps = self.gaps.iter().map(|gap| {
+            let term = gap.condition(time.as_deref(), self.checkpoint);
+            // The other gaps bring rows along, which can be older than the decision. A restore within one cluster replaces
+            // the table.
+            if matches!(
+                gap.cause,
+                GapCause::SlotReplaced
+                    | GapCause::PublicationChanged
+                    | GapCause::TableReplaced
+                    | GapCause::TriggerChanged
+                    | GapCause::NotLogged
+            ) {
+                unless_given_up(term)
+            } else {
+                term
+            }
+        });
+        let terms =
+            self.delivered.iter().map(|delivered| unless_given_up(delivered.is_missing(outbox))).chain(gaps);
         let selected = terms.reduce(|all, term| all + " or " + &term).unwrap_or_else(|| "false".to_owned());
         let records = self.records.as_ref().and_then(|records| records.of_row(outbox));
         let mut terms = vec![format!("({selected})")];
@@ -98,6 +122,33 @@ fn timestamp(text: &str) -> String {
     format!("{}::timestamptz", literal(text))
 }
 
+/// For each table of a restored database, the time before which a recovery leaves its rows out, because they were delivered or
+/// given up. A restore replaces the transaction ids by which `init --existing skip` and `recover --dismiss` have recorded them.
+pub async fn given_up_before(
+    admin: &Admin,
+    target: &RelayTarget,
+    inspection: &Inspection,
+) -> Result<BTreeMap<String, String>, Error> {
+    let is_restored = inspection.record.is_some()
+        && (!inspection.has_same_xids()
+            || inspection.coverage.as_ref().is_some_and(|coverage| coverage.has_restored_gaps)
+            || preflight::is_restored(admin, target.slot()).await?);
+    let mut times = BTreeMap::new();
+    if !is_restored {
+        return Ok(times);
+    }
+    let (statement, is_only_table) =
+        (include_str!("given_up_before.sql"), (target.tables().len() == 1).to_string());
+    for table in target.tables() {
+        let table = table.to_string();
+        let parameters = [target.slot(), &table, &is_only_table];
+        let rows =
+            admin.query("look for rows that were given up", Operation::Relay, statement, &parameters).await?;
+        times.extend(rows[0].get::<_, Option<String>>("at").map(|at| (table, at)));
+    }
+    Ok(times)
+}
+
 /// Resolves `backfill` against the tables and the recorded gaps.
 pub(crate) async fn select_rows(
     admin: &Admin,
@@ -125,6 +176,10 @@ pub(crate) async fn select_rows(
         }
     }
     let note_repair = note_repair(&inspection, target, false);
+    let given_up_before = match backfill.delivered {
+        Some(_) => given_up_before(admin, target, &inspection).await?,
+        None => BTreeMap::new(),
+    };
     let is_recorded = inspection.record.is_some();
     let checkpoint_at = inspection.record.as_ref().and_then(|record| record.confirmed_at.clone());
     let checkpoint = inspection.record.and_then(|record| record.confirmed_xid?.parse().ok()).unwrap_or(0);
@@ -155,6 +210,7 @@ pub(crate) async fn select_rows(
         outside,
         checkpoint,
         checkpoint_at,
+        given_up_before,
         unmarked,
         records,
         note_repair,

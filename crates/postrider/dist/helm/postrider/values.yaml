@@ -35,9 +35,20 @@ defaults:
   # The job that runs "postrider init" before each installation and upgrade.
   init:
     enabled: true
-    # An administrator's URL, which only this job receives. Without it the job logs in as the relay does.
+    # An administrator's URL, which only the jobs receive. Without it they log in as the relay does.
     # urlSecret: {name: shop-admin, key: url}
     # Further arguments, such as --roles.
+    args: []
+    activeDeadlineSeconds: 240
+
+  # The job that then runs "postrider consumers apply", if config.consumer is set.
+  apply:
+    enabled: true
+    # The management API with an administrator's login. Without it the relay's user declares the queues.
+    # managementUrlSecret: {name: broker-admin, key: url}
+    # The password for --admin, which an inbox on another server needs. With it the job does not use init.urlSecret.
+    # passwordSecret: {name: shop-admin, key: password}
+    # Further arguments, such as --operator=ops.
     args: []
     activeDeadlineSeconds: 240
 
@@ -57,7 +68,7 @@ defaults:
     seccompProfile:
       type: RuntimeDefault
 
-  # Added to the pods of the relays and the job. Use volumes for certificates.
+  # Added to the pods of the relays and the jobs. Use volumes for certificates.
   env: []
   volumes: []
   volumeMounts: []

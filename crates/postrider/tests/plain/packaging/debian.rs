@@ -67,10 +67,12 @@ fn unit_refers_to_installed_files() {
     let mut credentials = Vec::new();
     for credential in values(&unit, "LoadCredential") {
         let (name, path) = credential.split_once(':').expect("a name and a path");
-        assert!(installed.contains(&path.into()), "the package does not install {path}");
+        let is_optional = values(&unit, "SetCredential").contains(&&*format!(r"{name}:\n"));
+        assert!(is_optional || installed.contains(&path.into()), "the package does not install {path}");
         assert!(path.ends_with(&format!("/{name}")), "{path} is called {name}: the configuration names it");
         credentials.push(name);
     }
+    assert!(credentials.contains(&"inbox-password"), "{credentials:?}");
     let command = values(&unit, "ExecStart")[0];
     let mut args = command.split(' ');
     assert!(installed.contains(&args.next().expect("a program").into()), "{command}");

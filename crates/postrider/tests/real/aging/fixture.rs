@@ -182,7 +182,12 @@ impl OldDatabase {
             Ok((env.text(&has_passed).await? == "true").then_some(()))
         })
         .await?;
-        env.execute(&format!("update postrider.relay set confirmed_xid = '{xid}', skipped = null")).await?;
+        // Only the ranges that `slot advance` has skipped have rows.
+        env.execute(&format!(
+            "update postrider.relay set confirmed_xid = '{xid}',
+               skipped = jsonb_path_query_array(skipped, '$[*] ? (@.empty == true)')"
+        ))
+        .await?;
         env.execute("vacuum analyze").await
     }
 

@@ -48,7 +48,11 @@ mod extended {
         }
         let find = "find --type placed --payload --json";
         ensure!(expect_bounded(&env.admin, baseline, EVENTS, find).await? > EVENTS * BYTES);
-        let remapping = env.admin.clone().set("rabbitmq.routing_key", "new");
+        let remapping = env
+            .admin
+            .clone()
+            .set("rabbitmq.routing_key", "new")
+            .argument("--accept-difference=rabbitmq.routing_key");
         expect_bounded(&remapping, baseline, EVENTS, "scheduled remap --all").await?;
         let rebuilt = "select count(*)::text from postrider.quarantine where routing_key = 'new'";
         assert_eq!(env.text(rebuilt).await?, EVENTS.to_string());

@@ -8,6 +8,7 @@ mod long_statements;
 mod roles;
 mod sample_output;
 mod security_review;
+mod settings;
 mod shared_server;
 mod terminal;
 mod xtask_slot;

@@ -63,6 +63,8 @@ async fn load(server: &Postgres, release: &Path, dump: &str) -> Result<TestEnv> 
     let mut env = empty_database(server).await?;
     env.execute("set check_function_bodies = off").await?;
     env.execute(&dumps::read(&release.join(dump), env.name())?).await?;
+    // The dump was recorded with another broker.
+    env.execute("do $$ begin update postrider.relay set brokers = null; exception when undefined_column then null; end $$").await?;
     for program in [&mut env.base.admin, &mut env.base.program] {
         // The rows have the dates of their recording, so the default retention would delete the finished ones a week later.
         *program = program

@@ -93,6 +93,7 @@ pub(super) async fn expect_completion(env: &TestEnv) -> Result<()> {
     // This changes nothing unless the clock is behind that of the recording.
     env.execute(
         "update postrider.quarantine set due_at = now() where due_at > now() and due_at < '2199-01-01';
+         set local postrider.correct_timers = on;
          update postrider.outbox set due_at = now() where due_at > now() and due_at < '2199-01-01'",
     )
     .await?;

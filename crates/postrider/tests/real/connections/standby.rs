@@ -31,7 +31,6 @@ async fn a_standby_that_cannot_publish_is_not_ready_and_leaves_the_slot_to_other
     let mut standbys = Vec::new();
     for (url, cause) in [
         (env.scope.amqp_url_for(&user, "wr0ng-secret"), "ACCESS_REFUSED"),
-        (env.scope.addresses().amqp_url("guest", "guest", "missing"), "NOT_ALLOWED"),
         (env.scope.amqp_url_for(&user, "br0ker-secret"), "access to exchange"),
     ] {
         standbys.push(start_unready(&env.program.clone().set("rabbitmq.url", url), "broker", cause).await?);
@@ -43,7 +42,7 @@ async fn a_standby_that_cannot_publish_is_not_ready_and_leaves_the_slot_to_other
     env.expect_delivery().await?;
 
     ctl.set_permissions("/", &user, [".*", ".*", ".*"]).await?;
-    standbys[2].wait_ready(LIMIT).await?;
+    standbys[1].wait_ready(LIMIT).await?;
     env.wait_message(&env.write_event().await?).await.map(drop)
 }
 

@@ -43,9 +43,15 @@ async fn a_description_is_applied_changed_and_forgotten() -> Result<()> {
     expect(&narrow, "consumers apply", 0).await?;
     ensure!(expect(&narrow, "verify --until now", 1).await?.0.contains(&order));
     // Neither must a new pattern.
-    ensure!(expect(&wide, "consumers apply", 1).await?.1.contains("lacks 1 event of its present bindings"));
-    env.execute(&format!("select postrider.inbox_claim('{name}', '{order}')")).await?;
     expect(&wide, "consumers apply", 0).await?;
+    ensure!(expect(&wide, "verify --until now", 1).await?.0.contains(&order));
+    ensure!(
+        expect(&wide, &format!("consumers apply --excuse-before {name}=2999-01-01"), 2)
+            .await?
+            .1
+            .contains("past")
+    );
+    expect(&wide, &format!("consumers apply --excuse-before {name}=now"), 0).await?;
     expect(&wide, "verify --until now", 0).await?;
 
     let (_, refusal) = expect(&env.admin, "prune --older-than 0s --yes", 1).await?;
@@ -59,42 +65,17 @@ async fn a_description_is_applied_changed_and_forgotten() -> Result<()> {
 }
 
 #[tokio::test]
-async fn an_existing_queue_is_owed_the_backlog_with_which_it_began() -> Result<()> {
-    let env = TestEnv::new("consumers existing").await?;
-    let name = env.scope.named("billing");
-    expect(&env.admin, "init --inbox", 0).await?;
-    let mut relay = env.start_relay().await?;
-    let before = emit(&env, "order").await?;
-    env.wait_message(&before).await?;
-    expect(&env.admin, &format!("queue declare {name} --bind order.*"), 0).await?;
-    let (handled, lost) = (emit(&env, "order").await?, emit(&env, "order").await?);
-    env.wait_messages([&handled, &lost]).await?;
-    env.wait_acknowledged().await?;
-    let queue = Queue::existing(&env.scope.amqp_url(), &name);
-    assert_eq!(take_ready(&queue).await?.len(), 2);
-    env.execute(&format!("select postrider.inbox_claim('{name}', '{handled}')")).await?;
-
-    let (program, _file) =
-        configured(&env.admin, &format!("[[consumer]]\nname = '{name}'\nbind = 'order.*'"))?;
-    ensure!(expect(&program, "consumers apply", 0).await?.0.contains("expect its events since"));
-    let (report, _) = expect(&program, "verify --until now", 1).await?;
-    ensure!(report.contains(&lost) && !report.contains(&before), "{report}");
-    relay.expect_drain().await?;
-    queue.delete().await?;
-    Queue::existing(&env.scope.amqp_url(), &format!("{name}.parked")).delete().await
-}
-
-#[tokio::test]
 async fn an_existing_queue_can_be_described_for_a_table_without_times() -> Result<()> {
     let table = "create table events (id int primary key, aggregate_type text, aggregate_id text, event_type text, payload json)";
     let env = TestEnv::with_tables("consumers timeless", table, &[("outbox.table", "events")]).await?;
     let name = env.scope.named("billing");
-    expect(&env.admin, "init --inbox", 0).await?;
     expect(&env.admin, &format!("queue declare {name} --bind order.*"), 0).await?;
-    env.execute(&format!("select postrider.inbox_claim('{name}', '1')")).await?;
-    let (program, _file) =
-        configured(&env.admin, &format!("[[consumer]]\nname = '{name}'\nbind = 'order.*'"))?;
-    ensure!(expect(&program, "consumers apply", 0).await?.0.contains("expect its events since"));
+    env.execute("insert into events values (1, 'order', '1', 'placed', '{}')").await?;
+    for (bind, options) in [("order.*", format!("--since {name}=all")), ("order.placed", String::new())] {
+        let (program, _file) =
+            configured(&env.admin, &format!("[[consumer]]\nname = '{name}'\nbind = '{bind}'"))?;
+        expect(&program, format!("consumers apply {options}").trim_end(), 0).await?;
+    }
     for suffix in ["", ".parked"] {
         Queue::existing(&env.scope.amqp_url(), &format!("{name}{suffix}")).delete().await?;
     }

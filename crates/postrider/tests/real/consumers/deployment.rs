@@ -13,6 +13,7 @@ mod extended {
     use crate::support::{BINARY, LIMIT, RelayProcess, assert_no_secrets, command, expect};
 
     const MANUAL: &str = include_str!("../../../../../docs/deployment.md");
+    const RUNBOOK: &str = include_str!("../../../../../docs/runbook.md");
     const PASSWORD: &str = "relay-secret";
     const SERVICES: [&str; 3] = ["orders", "billing", "analytics"];
 
@@ -74,11 +75,18 @@ mod extended {
             Program::new(BINARY).set("config", self.folder.path().join(name).join("postrider.toml"))
         }
 
+        fn remove_consumers(&self, name: &str) -> Result<()> {
+            let file = self.folder.path().join(name).join("postrider.toml");
+            let text = std::fs::read_to_string(&file)?;
+            Ok(std::fs::write(file, text.split("[[consumer]]").next().unwrap_or_default())?)
+        }
+
         async fn connect(&self, name: &str) -> Result<Sql> {
             Sql::connect(&self.server.url(&format!("{name}_app"), PASSWORD, name)).await
         }
 
-        async fn shell(&self, exports: &str, line: &str) -> Result<()> {
+        /// Returns the output of both streams.
+        async fn shell(&self, exports: &str, line: &str) -> Result<String> {
             let folders = [Path::new(BINARY).parent().context("find the binary")?, self.server.bin()];
             let system = std::env::var_os("PATH").unwrap_or_default();
             let path = folders.into_iter().map(Path::to_owned).chain(std::env::split_paths(&system));
@@ -90,8 +98,8 @@ mod extended {
                 .await?;
             let printed = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
             assert_no_secrets(&printed);
-            ensure!(output.status.success(), "run {line}: {printed}");
-            Ok(())
+            ensure!(output.status.success() && !printed.contains("WARN"), "run {line}: {printed}");
+            Ok(printed)
         }
 
         /// Does the work of the package manager and of systemd itself. Returns the relays.
@@ -104,6 +112,10 @@ mod extended {
                     ["export", ..] => exports = line,
                     ["apt", "install", _] => {}
                     ["systemctl", "restart", "postgresql"] => self.server.restart(Stop::Fast).await?,
+                    ["createuser", .., "--pwprompt", user] => {
+                        let statement = format!("create role {user} login password '{PASSWORD}'");
+                        self.server.connect("postgres").await?.batch_execute(&statement).await?;
+                    }
                     ["rabbitmqctl", "add_user", user] => self.broker.ctl().add_user(user, PASSWORD).await?,
                     ["systemctl", "enable", "--now", units @ ..] => {
                         // This event is the history.
@@ -114,10 +126,52 @@ mod extended {
                             )?);
                         }
                     }
-                    _ => self.shell(exports, line).await?,
+                    ["postrider", .., "--operator", _] => {
+                        // The first plan is made before the virtual host exists.
+                        self.shell(exports, &format!("{line} --dry-run")).await?;
+                        self.shell(exports, line).await?;
+                    }
+                    _ => drop(self.shell(exports, line).await?),
                 }
             }
             Ok(relays)
+        }
+
+        /// Runs the runbook's first commands, and returns the last one's output. An operator cannot read the relay's passwords.
+        async fn follow_runbook(&self, relay: &RelayProcess) -> Result<String> {
+            let block = RUNBOOK.split("```").find_map(|block| block.strip_prefix("sh\n"));
+            let (mut exports, commands): (Vec<_>, Vec<_>) =
+                block.context("find the commands")?.lines().partition(|line| line.starts_with("export "));
+            let address = format!("export POSTRIDER_HTTP_LISTEN={}", relay.http_address().await?);
+            exports.push(&address);
+            let files = ["postgres-password", "rabbitmq-password"]
+                .map(|file| self.folder.path().join("orders").join(file));
+            files.iter().try_for_each(|file| std::fs::rename(file, file.with_extension("hidden")))?;
+            let mut printed = String::new();
+            for line in commands {
+                printed = self.shell(&exports.join("\n"), line).await?;
+                ensure!(!printed.contains("cannot be"), "run {line}: {printed}");
+            }
+            files.iter().try_for_each(|file| std::fs::rename(file.with_extension("hidden"), file))?;
+            Ok(printed)
+        }
+
+        /// Sends `analytics` its only event again.
+        async fn restore_analytics(&self, operator: &Program, event: &str) -> Result<()> {
+            let restore = "consumers start analytics --restored";
+            expect(operator, restore, 0).await?;
+            // The start cannot hold back the events that somebody else's binding selects.
+            let queue = Queue::existing(&self.broker.url("admin", PASSWORD, "shop"), "analytics");
+            queue.bind("postrider", "*.placed").await?;
+            let management = self.localized("http://admin:PASSWORD@mq.example:15672")?;
+            let informed = operator.clone().set("rabbitmq.management_url", management);
+            let (_, refusal) = expect(&informed, restore, 1).await?;
+            ensure!(refusal.contains("\"*.placed\"") && refusal.contains("--out-of-order"), "{refusal}");
+            expect(&informed, &format!("{restore} --out-of-order"), 0).await?;
+            queue.unbind("postrider", "*.placed").await?;
+            expect(&informed, restore, 0).await?;
+            assert_eq!(self.consume("analytics", "analytics").await?, event);
+            Ok(())
         }
 
         /// Receives one message and records it in the inbox, with the logins of the consumer's own program.
@@ -150,7 +204,10 @@ mod extended {
         let paid = emit(&billing, "invoice", "paid").await?;
         assert_eq!(site.consume("analytics", "revenue").await?, paid);
 
-        let operator = |name| site.program(name).set("postgres.url", site.server.url("ops", PASSWORD, name));
+        let operator = |name| {
+            let program = site.program(name).set("postgres.url", site.server.url("ops", PASSWORD, name));
+            program.set("rabbitmq.url", site.broker.url("ops", PASSWORD, "shop"))
+        };
         for name in ["orders", "billing"] {
             let (report, _) = expect(&site.program(name), "doctor", 0).await?;
             ensure!(
@@ -168,30 +225,37 @@ mod extended {
         expect(&orders, &format!("replay --queue billing --id {placed}"), 0).await?;
         assert_eq!(site.consume("billing", "billing").await?, placed);
         expect(&orders, "parked list --queue billing.parked", 0).await?;
+        Box::pin(site.restore_analytics(&orders, &placed)).await?;
         billing
             .batch_execute("select postrider.inbox_defer('billing', 'stuck', '', '{}', '1 day', 'poison')")
             .await?;
-        let inbox = Program::new(BINARY).set("postgres.url", site.server.url("ops", PASSWORD, "billing"));
-        expect(&inbox, "inbox retry --consumer billing --id stuck", 0).await?;
-        expect(&inbox, "inbox prune --older-than 30d --yes", 0).await?;
+        ensure!(site.follow_runbook(&relays[0]).await?.contains("stuck"));
+        expect(&orders, "inbox retry --consumer billing --id stuck", 0).await?;
+        expect(&orders, "inbox prune --consumer billing --older-than 30d --yes", 0).await?;
         expect(&orders, "erase --aggregate order/1 --yes", 0).await?;
 
         let admin = site.broker.url("admin", PASSWORD, "shop");
         let management = site.localized("http://admin:PASSWORD@mq.example:15672")?;
         let doctor = site.program("orders").set("rabbitmq.management_url", management);
+        let repeated = doctor.clone().env("PGPASSWORD", PASSWORD);
+        let (plan, _) =
+            expect(&repeated, "consumers apply --admin admin --operator ops --dry-run", 0).await?;
+        ensure!(!plan.contains("grant") && !plan.contains("rabbitmqctl"), "{plan}");
         let queue = Queue::existing(&admin, "billing");
         queue.bind("postrider", "bank.*").await?;
         ensure!(expect(&doctor, "doctor", 0).await?.0.contains("is also bound with \"bank.*\""));
-        queue.unbind("postrider", "order.#").await?;
+        // AMQP could remove the binding only with its argument.
+        let unbind = r#"[rabbit_binding:remove(B, fun(_, _) -> ok end, <<"admin">>)
+            || B <- rabbit_binding:list(<<"shop">>), element(3, B) =:= <<"order.#">>]."#;
+        site.broker.ctl().eval(&unbind.replace('\n', " ")).await?;
+        let (plan, _) = expect(&repeated, "consumers apply --admin admin --dry-run", 0).await?;
+        ensure!(plan.contains("billing: would bind the pattern \"order.#\""), "{plan}");
         ensure!(expect(&doctor, "doctor", 1).await?.0.contains("is not bound to the exchange"));
 
         // Since 4.3, a user without any permission on a queue cannot see it, and `doctor` must not call it sound.
         site.broker.ctl().add_user("blind", PASSWORD).await?;
         site.broker.ctl().set_permissions("shop", "blind", ["^postrider$", "^postrider$", "^$"]).await?;
-        let blind = site.program("orders").set(
-            "rabbitmq.url",
-            site.broker.url("blind", PASSWORD, "shop").replace(&format!(":{PASSWORD}"), ""),
-        );
+        let blind = site.program("orders").set("rabbitmq.url", site.broker.url("blind", PASSWORD, "shop"));
         let report = command(&blind, "doctor").await?.stdout;
         let version = site.broker.ctl().eval("rabbit_misc:version().").await?;
         let series: Vec<u32> =
@@ -205,6 +269,7 @@ mod extended {
             assert_eq!(relay.count_lines("could not prune") + relay.count_lines("are kept because"), 0);
             relay.expect_drain().await?;
         }
-        Ok(())
+        site.remove_consumers("billing")?;
+        expect(&operator("billing"), "consumers forget revenue", 0).await.map(drop)
     }
 }

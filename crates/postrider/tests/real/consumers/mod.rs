@@ -1,8 +1,15 @@
-//! Consumers that the configuration describes: setting them up, and pruning.
+//! Consumers that the configuration describes: setting them up, watching them, and pruning.
 
 mod apply;
+mod changes;
 mod deployment;
+mod logins;
 mod pruning;
+mod sending_again;
+mod served;
+mod start;
+mod unnamed_places;
+mod watch;
 
 use anyhow::{Context as _, Result};
 use tempfile::TempPath;

@@ -225,9 +225,20 @@ async fn an_inbox_keeps_its_record_of_a_row_that_remains() -> Result<()> {
 
 #[tokio::test]
 async fn lacking_events_with_many_headers_are_compared_in_bounded_memory() -> Result<()> {
+    compare_events_with_many_headers(100, "lacks 100 old events").await
+}
+
+mod extended {
+    #[tokio::test]
+    async fn more_lacking_events_with_many_headers_are_compared_in_bounded_memory() -> anyhow::Result<()> {
+        super::compare_events_with_many_headers(1300, "lacks 1300 old events").await
+    }
+}
+
+async fn compare_events_with_many_headers(events: u32, lacking: &str) -> Result<()> {
     let (_server, env, job, _file) = alone("prune headers", false, "").await?;
     let headers = "select jsonb_object_agg('h' || n, 'v') from generate_series(1, 7000) n";
-    send_old(&env, &format!("select n, 0, ({headers}) from generate_series(1, 100) n")).await?;
+    send_old(&env, &format!("select n, 0, ({headers}) from generate_series(1, {events}) n")).await?;
     let mut relay = env.start_relay().await?;
     let idle = relay.usage()?.peak_rss_bytes;
     relay.expect_drain().await?;
@@ -235,7 +246,7 @@ async fn lacking_events_with_many_headers_are_compared_in_bounded_memory() -> Re
     expect(&job.set("prune.older_than", "7d"), "consumers apply", 0).await?;
     let (program, _file) = described(&env, &env.program.clone().set("prune.older_than", "7d"), "")?;
     let mut relay = RelayProcess::start(&program)?;
-    relay.wait_log("lacks 100 old events", LIMIT).await?;
+    relay.wait_log(lacking, LIMIT).await?;
     let growth = relay.usage()?.peak_rss_bytes.saturating_sub(idle);
     println!("the comparison took {growth} bytes");
     ensure!(growth < 40 << 20, "the comparison took {growth} bytes");
@@ -316,6 +327,50 @@ async fn prune_waits_for_the_consumer_of_another_relay() -> Result<()> {
     relay.wait_log("only for rows that are 10 days old", LIMIT).await?;
     relay.wait_metric("postrider_pruning_stopped", &[], 1.0).await?;
     relay.expect_drain().await?;
+    delete_queues(&env).await
+}
+
+#[tokio::test]
+async fn two_relays_with_consumers_delete_only_what_both_consumers_have() -> Result<()> {
+    let (_server, env, billing, _file) = alone("prune two relays", false, "").await?;
+    let other = env.admin.clone().set("postgres.slot", env.scope.named("other"));
+    expect(&other, "init --source polling", 0).await?;
+    let queue = env.scope.named("audit");
+    let section = format!("[[consumer]]\nname = 'audit'\nqueue = '{queue}'\nbind = ['order.*']");
+    let (audit, _file) = configured(&other, &section)?;
+    expect(&audit, "consumers apply", 0).await?;
+    let mut relay = RelayProcess::start(&other)?;
+    relay.wait_ready(LIMIT).await?;
+    send_old(&env, "select n, n * 3600, null from generate_series(1, 4) n").await?;
+    relay.wait_metric("postrider_events_published_total", &[], 4.0).await?;
+    relay.expect_drain().await?;
+    handle_rows(&env, "billing", "aggregate_id <> '4'").await?;
+    handle_rows(&env, "audit", "aggregate_id <> '2'").await?;
+
+    let prune = async |job: &Program, cause: &str, rows: &str| {
+        let (_, error) = expect(job, PRUNE, 1).await?;
+        ensure!(error.contains(cause), "{error}");
+        assert_eq!(env.text(ROWS).await?, rows, "{error}");
+        Ok(())
+    };
+    prune(&billing, "has not been checked yet", "1 2 3 4").await?;
+    prune(&audit, "\"audit\" lacks 1 old event", "2 3 4").await?;
+    prune(&billing, "\"audit\" of the relay", "2 3 4").await?;
+
+    // Only the relay of audit can find out that it has caught up.
+    handle_rows(&env, "audit", "true").await?;
+    prune(&billing, "\"audit\" of the relay", "2 3 4").await?;
+    prune(&audit, "\"billing\" of the relay", "4").await?;
+    prune(&billing, "\"billing\" lacks 1 old event", "4").await?;
+
+    // Neither relay waits for the other for ever.
+    handle_rows(&env, "billing", "true").await?;
+    expect(&billing, PRUNE, 0).await?;
+    assert_eq!(env.text(ROWS).await?, "");
+    expect(&audit, PRUNE, 0).await?;
+    for suffix in ["", ".parked"] {
+        Queue::existing(&env.scope.amqp_url(), &format!("{queue}{suffix}")).delete().await?;
+    }
     delete_queues(&env).await
 }
 

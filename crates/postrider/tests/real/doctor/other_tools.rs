@@ -55,7 +55,8 @@ async fn an_audit_trigger_is_named_and_its_fix_works() -> Result<()> {
          create trigger audit after update or delete on postrider.outbox for each row execute function audit()",
     )
     .await?;
-    env.program = env.program.clone().set("outbox.published_at", "sent_at").set("prune.older_than", "1d");
+    env.set("outbox.published_at", "sent_at");
+    env.program = env.program.clone().set("prune.older_than", "1d");
     let doctor = Doctor::new(env);
 
     // The trigger is found both with and without a row that fires it.

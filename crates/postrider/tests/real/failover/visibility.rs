@@ -20,8 +20,9 @@ use crate::support::{TestEnv, observe_for};
 const ROUND_TRIP: Duration = Duration::from_millis(20);
 const WAL_SENDER_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// The session in which the relay takes snapshots.
-const SAMPLER: &str = "pg_stat_activity where usename = 'postrider_relay' and query like '%pg_snapshot_xip%'";
+/// The session in which the relay takes snapshots until a commit is visible. A check of the slot takes one too.
+const SAMPLER: &str = "pg_stat_activity where usename = 'postrider_relay' and query like '%pg_snapshot_xip%'
+    and query not like '-- For a check%'";
 /// The application's sessions that wait for the standby.
 const WAITERS: &str = "pg_stat_activity where usename = 'postgres' and wait_event = 'SyncRep'";
 const LOCALLY: &str = "set synchronous_commit = local";
@@ -129,7 +130,7 @@ impl Fixture {
         Ok(sql.query_one(&format!("select count(*) from {rows}"), &[]).await?.get(0))
     }
 
-    async fn asynchronous_replication_needs_no_snapshots(&self) -> Result<()> {
+    async fn asynchronous_replication_needs_no_sampler(&self) -> Result<()> {
         self.cluster.execute(&order("asynchronous")).await?;
         self.wait_event("asynchronous").await?;
         assert_eq!(self.count(SAMPLER).await?, 0);
@@ -267,7 +268,7 @@ impl Fixture {
 
 async fn run_cases(options: PostgresOptions) -> Result<()> {
     let mut fixture = Fixture::start(options).await?;
-    fixture.asynchronous_replication_needs_no_snapshots().await?;
+    fixture.asynchronous_replication_needs_no_sampler().await?;
     fixture.a_consumer_finds_each_order_while_an_older_transaction_is_open().await?;
     fixture.every_kind_of_commit_is_held().await?;
     fixture.waiting_commits_without_events_delay_nothing().await?;

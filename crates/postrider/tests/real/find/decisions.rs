@@ -63,7 +63,8 @@ async fn recover_stored(source: Source) -> Result<()> {
     lose_source(&env, source).await?;
     env.execute("delete from postrider.outbox where aggregate_id = 'reused'").await?;
     emit(&env, "reused", "placed", &format!(", id => '{reused}'")).await?;
-    env.execute("update postrider.outbox set event_version = 2").await?;
+    env.execute("set local postrider.correct_timers = on; update postrider.outbox set event_version = 2")
+        .await?;
     let printed = env.recover_after_deletions().await?;
     assert!(printed.contains("5 events, 1 of them"), "{printed}");
     assert_eq!(delivered_ids(&env).await?[0], reused);

@@ -74,7 +74,10 @@ async fn common_faults_are_diagnosed_with_one_command_and_resolved_without_sql()
     diagnose(&typo(&operator), "3", &["quarantined\torders.placed\t(none)", "correct rabbitmq.routing_key"])
         .await?;
     let retry = diagnose(&operator, "3", &["the configuration now gives"]).await?.remove(0);
-    expect(&operator, &retry, 0).await?;
+    // This relay has not been restarted.
+    let accept = "--accept-difference rabbitmq.routing_key";
+    assert!(expect(&operator, &retry, 2).await?.1.contains(accept));
+    expect(&operator, &format!("{retry} {accept}"), 0).await?;
     assert_eq!(billing.wait_take(LIMIT).await?.message_id(), id);
     assert_eq!(find(&operator, "--aggregate order/3").await?[0]["queues"], json!(["billing", exchange]));
 

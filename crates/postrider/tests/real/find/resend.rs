@@ -106,6 +106,7 @@ async fn remapping_rebuilds_whole_aggregates_from_the_outbox_or_the_stored_row()
     env.queue.unbind(env.name(), "#").await?;
     env.queue.bind(env.name(), "order.*").await?;
     let operator = operator(&env).await?.set("rabbitmq.routing_key", "{aggregate_type}.{event_type}");
+    let operator = operator.argument("--accept-difference=rabbitmq.routing_key");
     let mut relay = env.start_relay().await?;
     let ids = [
         emit(&env, "1", "placed", "").await?,

@@ -4,7 +4,6 @@ mod commands;
 mod deferred;
 mod end_to_end;
 mod fixture;
-mod handling_again;
 mod history;
 mod parked_interruptions;
 mod parked_refusals;

@@ -12,10 +12,11 @@ use tokio_postgres::types::Type;
 use crate::support::{Section, TestEnv, languages};
 
 /// Lists differences in name, type or default between the outbox columns and the function's arguments.
-/// `insert_order` is never given by the writer.
+/// `insert_order` is never given by the writer, and the function's body makes a missing id.
 const DIFFERENCES: &str = "
     with of_table as (
-        select a.attname::text, format_type(a.atttypid, null), pg_get_expr(d.adbin, d.adrelid)
+        select a.attname::text, format_type(a.atttypid, null),
+               case when a.attname <> 'id' then pg_get_expr(d.adbin, d.adrelid) end
         from pg_attribute a left join pg_attrdef d on d.adrelid = a.attrelid and d.adnum = a.attnum
         where a.attrelid = 'postrider.outbox'::regclass and a.attnum > 0 and a.attname <> 'insert_order'
     ), of_function as (

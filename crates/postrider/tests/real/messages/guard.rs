@@ -1,4 +1,4 @@
-//! A transaction cannot change an event that it has inserted, and can do everything else.
+//! A transaction cannot change an event that it has inserted or a pending timer, and can do everything else.
 
 use anyhow::{Context as _, Result, ensure};
 use testenv::{Scope, Source};
@@ -12,7 +12,7 @@ const COLUMNS: &str = "id int, aggregate_type text default 'order', aggregate_id
 async fn expect_refusal(env: &TestEnv, statements: &str, column: &str) -> Result<()> {
     let error = env.execute(statements).await.err().with_context(|| format!("refuse {statements}"))?;
     env.execute("rollback").await?;
-    let expected = format!("cannot change the column {column} of an event");
+    let expected = format!("cannot change the column {column} of a");
     ensure!(format!("{error:?}").contains(&expected), "{error:?}");
     Ok(())
 }
@@ -47,6 +47,101 @@ async fn no_message_differs_from_the_committed_row() -> Result<()> {
         assert_eq!(env.next_message().await?.body, b"{}");
         relay.expect_drain().await?;
         env.expect_empty_queue().await?;
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_pending_timer_changes_only_through_a_correction() -> Result<()> {
+    for source in [Source::Wal, Source::Polling] {
+        let env = TestEnv::uninitialized(Scope::shared("guard timer").await?).await?;
+        expect(&env.admin, &format!("init --source {source}"), 0).await?;
+        env.grant().await?;
+        env.execute("select postrider.schedule('order', '1', 'placed', '1', now() + interval '1 day')")
+            .await?;
+        // The relay has not read the row yet.
+        expect_refusal(&env, "update postrider.outbox set due_at = due_at + '1 day'", "due_at").await?;
+        let mut relay = env.start_relay().await?;
+        env.wait_rows("the stored timer", |rows| rows.len() == 1).await?;
+        let change = "update postrider.outbox set payload = '2'";
+        let error = format!("{:?}", env.execute(change).await);
+        ensure!(error.contains("not due yet") && error.contains("postrider.schedule"), "{error}");
+        env.execute(&format!("begin; set local postrider.correct_timers = on; {change}; commit")).await?;
+        expect_refusal(&env, "update postrider.outbox set due_at = null", "due_at").await?;
+        expect(&env.admin, "scheduled remap --all", 0).await?;
+        expect(&env.admin, "scheduled send --all", 0).await?;
+        assert_eq!(env.next_message().await?.body, b"2");
+        relay.expect_drain().await?;
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn every_form_of_a_due_time_is_guarded_until_it_has_passed() -> Result<()> {
+    let table = format!(
+        "create domain counter as integer not null default 0;
+         create table events ({COLUMNS}, occurred_at timestamptz default now() - interval '2 hours',
+           at timestamp, delay interval, extra text, attempts counter)"
+    );
+    let env =
+        TestEnv::with_tables("guard due", &table, &[("outbox.table", "events"), ("outbox.due", "none")])
+            .await?;
+    env.execute("set timezone = 'Pacific/Kiritimati'; set intervalstyle = iso_8601").await?;
+    for (due, column, pending, other) in [
+        ("at", "at", "now() at time zone 'UTC' + '1 hour'", "now() at time zone 'UTC' - interval '1 hour'"),
+        ("delay", "delay", "'3 hours'", "'1 hour'"),
+        ("extra", "extra", "'1.00:00:00'", "'2999-13-01'"),
+        ("extra->>send", "extra", r#"'{"send": "2999-01-01T00:00:00Z"}'"#, "'not JSON'"),
+    ] {
+        expect(&env.admin.clone().set("outbox.due", due), "init", 0).await?;
+        env.execute(&format!(
+            "delete from events; insert into events (id, {column}) values (1, {pending}), (2, {other}), (3, null)"
+        ))
+        .await?;
+        expect_refusal(&env, "update events set payload = '1' where id = 1", "payload").await?;
+        expect_refusal(&env, &format!("update events set {column} = null where id = 1"), column).await?;
+        env.execute("update events set attempts = attempts + 1").await?;
+        env.execute("update events set note = 'unused'; update events set payload = '1' where id > 1")
+            .await?;
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_poller_renews_its_leases_until_the_relay_takes_over() -> Result<()> {
+    for source in [Source::Wal, Source::Polling] {
+        let mut env = TestEnv::uninitialized(Scope::shared("guard poller").await?).await?;
+        env.execute(&format!(
+            "create table events ({COLUMNS}, due timestamptz, primary key (id)); grant select, update on events to public"
+        ))
+        .await?;
+        for (key, value) in [("table", "events"), ("published_at", "sent_at"), ("due", "due")] {
+            env.set(&format!("outbox.{key}"), value);
+        }
+        expect(&env.admin, &format!("init --source {source} --roles"), 0).await?;
+        env.grant().await?;
+        env.execute("insert into events (id, due) values (1, now())").await?;
+        // This role has no privilege on the schema `postrider`.
+        let lease =
+            "set local role pg_monitor; update events set due = clock_timestamp() + interval '1 hour'";
+        env.execute(lease).await?;
+        env.execute(lease).await?;
+
+        expect(&env.admin, &format!("init --source {source} --existing publish"), 0).await?;
+        expect_refusal(&env, lease, "due").await?;
+        // The guard does not apply to the mark of a timer that was sent early, even if a trigger then changes the row.
+        env.execute(
+            "create function touch() returns trigger language plpgsql as $$ begin new.event_type := 'sent'; return new; end $$;
+             create trigger touch before update of sent_at on events for each row execute function touch()",
+        )
+        .await?;
+        let mut relay = env.start_relay().await?;
+        expect(&env.admin, "scheduled send --all", 0).await?;
+        testenv::eventually("the mark", testenv::LIMIT, async || {
+            Ok((env.text("select count(sent_at)::text from events").await? == "1").then_some(()))
+        })
+        .await?;
+        relay.expect_drain().await?;
     }
     Ok(())
 }

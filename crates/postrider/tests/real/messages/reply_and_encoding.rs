@@ -94,7 +94,7 @@ async fn they_survive_the_quarantine_for_each_route() -> Result<()> {
     let rows = env.wait_states(&[("long", "parked"), ("direct", "parked")]).await?;
     assert_eq!(rows[0]["detail"], "the property content_encoding has 256 bytes, the limit is 255");
     env.execute("update commands set encoding = 'gzip'").await?;
-    env.retry("--id 1 --remap").await?;
+    expect(&env.admin.clone().env("POSTRIDER_CONFIG", &file), "quarantine retry --id 1 --remap", 0).await?;
     assert_eq!(properties(&env.wait_message("1").await?), BOTH);
 
     env.queue.unbind(env.name(), "#").await?;

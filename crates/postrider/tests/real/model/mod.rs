@@ -1,8 +1,10 @@
 //! The model test; see [`testenv::model`]. `cargo xtask model` runs it for longer, and shrinks failures.
 
 mod extended {
+    use std::cell::RefCell;
+
     use anyhow::{Context as _, Result, bail, ensure};
-    use testenv::model::{Disturbance, Generator, Joining, Pairs, Rollout, Runner};
+    use testenv::model::{Disturbance, Edits, Generator, Joining, Pairs, Rollout, Runner};
     use testenv::{RabbitMq, RabbitMqOptions, Scope, Source};
 
     /// Each file has a sequence that once failed.
@@ -31,12 +33,16 @@ mod extended {
     }
 
     async fn run_recorded(in_ci: bool) -> Result<()> {
+        run_named(|name| IN_CI.iter().any(|word| name.contains(word)) == in_ci, !in_ci).await
+    }
+
+    async fn run_named(is_chosen: impl Fn(&str) -> bool, verifies: bool) -> Result<()> {
         let mut runner = runner().await?;
-        runner.verifies = !in_ci;
+        runner.verifies = verifies;
         let mut names = std::fs::read_dir(SEQUENCES)?
             .map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned()))
             .collect::<Result<Vec<_>>>()?;
-        names.retain(|name| IN_CI.iter().any(|word| name.contains(word)) == in_ci);
+        names.retain(|name| is_chosen(name));
         names.sort();
         ensure!(!names.is_empty(), "find a sequence in {SEQUENCES}");
         for name in names {
@@ -58,33 +64,56 @@ mod extended {
         Ok(())
     }
 
+    /// Runs two joinings at a time, because each mostly waits, and reports all that fail.
     async fn join(joinings: impl IntoIterator<Item = Joining>) -> Result<()> {
         let plugins = vec!["rabbitmq_consistent_hash_exchange"];
         let broker = RabbitMq::start(RabbitMqOptions { plugins, ..RabbitMqOptions::default() }).await?;
-        let mut runner = Runner::start(env!("CARGO_BIN_EXE_postrider"), &broker.guest_url()).await?;
-        for joining in joinings {
-            runner.join(&joining).await?;
-        }
+        let joinings = RefCell::new(joinings.into_iter());
+        let next = || joinings.borrow_mut().next();
+        let work = async || {
+            let mut runner = Runner::start(env!("CARGO_BIN_EXE_postrider"), &broker.guest_url()).await?;
+            let mut failures = Vec::new();
+            while let Some(joining) = next() {
+                failures
+                    .extend(runner.join(&joining).await.err().map(|error| format!("failed to {error:#}")));
+            }
+            anyhow::Ok(failures)
+        };
+        let (first, second) = tokio::try_join!(Box::pin(work()), Box::pin(work()))?;
+        let failures = [first, second].concat();
+        ensure!(failures.is_empty(), "{}", failures.join("\n\n"));
         Ok(())
     }
 
+    /// Together, the two seeds give every kind of edit.
     #[tokio::test]
-    async fn a_new_consumer_gets_the_history_first_under_traffic() -> Result<()> {
+    async fn consumers_are_started_and_edited_under_traffic() -> Result<()> {
         use Disturbance::{Kill, Takeover, TakeoverInPause};
         join([
-            Joining { source: Source::Wal, has_partitions: true, disturbances: vec![Takeover, Kill] },
+            Joining {
+                source: Source::Wal,
+                has_partitions: true,
+                disturbances: vec![Takeover, Kill],
+                edits: Edits::generate(36, 7),
+            },
             Joining {
                 source: Source::Polling,
                 has_partitions: false,
                 disturbances: vec![Takeover, TakeoverInPause],
+                edits: Edits::generate(278, 7),
             },
         ])
         .await
     }
 
     #[tokio::test]
+    async fn more_consumers_are_started_and_edited() -> Result<()> {
+        join((0..2).map(Joining::generate)).await
+    }
+
+    #[tokio::test]
     async fn more_new_consumers_get_the_history_first() -> Result<()> {
-        join((0..8).map(Joining::generate)).await
+        join((2..8).map(|seed| Joining { edits: Edits::generate(seed, 3), ..Joining::generate(seed) })).await
     }
 
     #[tokio::test]
@@ -119,6 +148,11 @@ mod extended {
     #[tokio::test]
     async fn recorded_sequences_match_the_model() -> Result<()> {
         run_recorded(true).await
+    }
+
+    #[tokio::test]
+    async fn unsent_rows_and_corrections_match_the_model() -> Result<()> {
+        run_named(|name| name.starts_with("prune-") || name.starts_with("correct-"), false).await
     }
 
     #[tokio::test]

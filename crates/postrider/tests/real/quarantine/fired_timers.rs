@@ -113,7 +113,7 @@ async fn doctor_warns_about_pending_messages_until_they_are_rebuilt() -> Result<
 
     env.set("message.format", "envelope");
     assert!(is_outdated(&env).await?);
-    let result = json(&env.admin, "scheduled remap --all").await?;
+    let result = json(&env.admin, "scheduled remap --all --accept-difference message.format").await?;
     assert_eq!(result, serde_json::json!({"events": 2, "rebuilt": 2}));
     assert!(!is_outdated(&env).await?);
     env.expect_empty_queue().await?;
@@ -127,7 +127,8 @@ async fn doctor_warns_about_pending_messages_until_they_are_rebuilt() -> Result<
     env.set("rabbitmq.exchange", "amq.topic");
     let findings = command(&env.program, "doctor --json").await?.stdout;
     assert!(findings.contains("PR-135"), "{findings}");
-    expect(&env.admin, "scheduled remap --all", 0).await?;
+    expect(&env.admin, "scheduled remap --all --accept-difference message.format,rabbitmq.exchange", 0)
+        .await?;
     assert_eq!(
         env.text("select exchange from postrider.quarantine where state = 'scheduled'").await?,
         "amq.topic"

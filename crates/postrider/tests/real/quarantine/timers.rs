@@ -203,7 +203,10 @@ async fn run_and_doctor_warn_about_due_times_that_would_be_misread() -> Result<(
     env.execute("alter table events alter send_at type timestamptz; insert into events (send_at) values (now() + interval '1 day')").await?;
     env.wait_acknowledged().await?;
     assert_eq!(warnings(&env).await?, "");
-    env.execute("update events set send_at = send_at + interval '1 day'").await?;
+    env.execute(
+        "set local postrider.correct_timers = on; update events set send_at = send_at + interval '1 day'",
+    )
+    .await?;
     expect_warning(&env, "was updated for a pending event").await?;
 
     env.execute("alter table events alter send_at type text; insert into events (send_at) values ('2020-01-01T09:00')").await?;

@@ -2,11 +2,13 @@
 
 mod backfill;
 mod blind_spots;
+mod identity;
 mod order;
 mod own_poller;
 mod prune;
 mod prune_history;
 mod prune_timers;
+mod prune_unsent;
 mod recover;
 mod replay;
 mod replay_filter;

@@ -199,7 +199,8 @@ async fn commit_timestamp_replaces_a_missing_time_column() -> Result<()> {
     let server =
         Postgres::start(PostgresOptions { fsync: false, settings, ..PostgresOptions::default() }).await?;
     let env = TestEnv::on_server(&server, "prune commits").await?;
-    let admin = env.admin.clone().set("outbox.occurred_at", "");
+    let admin =
+        env.admin.clone().set("outbox.occurred_at", "").argument("--accept-difference=outbox.occurred_at");
     let mut relay = env.start_relay().await?;
     let id = env.write_old().await?;
     env.wait_message(&id).await?;
@@ -224,6 +225,8 @@ async fn scheduled_pruning_starts_once_privileges_are_granted() -> Result<()> {
     relay.wait_log(grant, LIMIT).await?;
     relay.wait_metric("postrider_pruning_stopped", &[], 1.0).await?;
     relay.wait_ready(LIMIT).await?;
+    assert_eq!(relay.status().await?["pruning_stopped"], true);
+    assert!(relay.get("/").await?.body.contains("pruning has stopped"));
     env.execute(grant).await?;
     let pruned = eventually("the old row to be deleted", LIMIT, async || {
         Ok((env.outbox().await? == [young.as_str()]).then_some(()))
@@ -231,6 +234,7 @@ async fn scheduled_pruning_starts_once_privileges_are_granted() -> Result<()> {
     pruned.await.with_context(|| relay.log_text())?;
     relay.wait_log("deleted rows of the outbox older than prune.older_than", LIMIT).await?;
     relay.wait_metric("postrider_pruning_stopped", &[], 0.0).await?;
+    assert_eq!(relay.status().await?["pruning_stopped"], false);
     relay.expect_drain().await
 }
 

@@ -77,7 +77,10 @@ async fn prune_an_import(source: Source, statements: &str, table: &str) -> Resul
     ))
     .await?;
     let (printed, _) = expect(&job, "replay --aggregate order/1", 1).await?;
-    assert_eq!(printed, "asked the relay to send 1 event again\n");
+    assert_eq!(
+        printed,
+        "asked the relay to send 1 event again\nall events that have not been pruned were delivered\n"
+    );
     expect(&job, "replay --aggregate order/1 --since 20d --dry-run", 0).await?;
     relay.expect_drain().await
 }

@@ -113,7 +113,7 @@ async fn replay_supports_another_exchange_and_reports_errors() -> Result<()> {
     let (_, stderr) = expect(&env.admin, "replay --since never", 2).await?;
     ensure!(stderr.contains("never"), "{stderr}");
     let program = env.admin.clone().set("outbox.id", "");
-    let (_, stderr) = expect(&program, "replay --all", 1).await?;
+    let (_, stderr) = expect(&program, "replay --all --accept-difference outbox.id", 1).await?;
     ensure!(stderr.contains("no column for outbox.id"), "{stderr}");
     // Replay requires the `postrider_operator` role.
     let role = env.scope.named("operator");

@@ -1,6 +1,7 @@
 //! Stored events keep their order and their state when the database is restored or copied.
 
 use anyhow::{Result, ensure};
+use testenv::consumer::drain;
 use testenv::{Postgres, PostgresOptions, Scope, Source};
 
 use super::scheduled::Reminders;
@@ -115,7 +116,7 @@ async fn restore_and_start(source: Source, command: &str, is_same_cluster: bool)
     let (old, new) = tokio::try_join!(start_server(), start_server())?;
     let mut env = TestEnv::uninitialized_on(&old, "restored gap").await?;
     env.execute(postrider_postgres::SCHEMA_SQL).await?;
-    env.write_event().await?;
+    let skipped = env.write_event().await?;
     expect(&env.admin, &format!("init --source {source} --existing skip"), 0).await?;
     env.grant().await?;
     env.expect_delivery().await?;
@@ -152,7 +153,9 @@ async fn restore_and_start(source: Source, command: &str, is_same_cluster: bool)
 
     if command == "init" {
         env.recover_after_deletions().await?;
-        env.wait_message(&missed).await?;
+        let sent = drain(&env.queue).await?;
+        let has = |id: &str| sent.iter().any(|message| message.message_id() == id);
+        ensure!(has(&missed) && !has(&skipped), "{sent:?}");
     } else {
         expect(&env.admin, "recover --dismiss --yes", 0).await?;
     }
@@ -221,7 +224,7 @@ mod extended {
         Ok(())
     }
 
-    /// Follows the manual's steps for a staging copy.
+    /// No relay has recorded a broker, so only the warning shows that this is a copy.
     #[tokio::test]
     async fn a_base_backup_is_reported_and_can_start_afresh() -> Result<()> {
         let server = start_server().await?;
@@ -232,9 +235,7 @@ mod extended {
         move_to(&mut env, &copy).await?;
         let (_, log) = expect(&env.program.clone().set("recover.auto", "false"), "run", 1).await?;
         ensure!(log.contains(GONE_BACK), "{log}");
-        expect(&env.admin, "slot forget --yes", 0).await?;
-        env.execute("truncate postrider.quarantine").await?;
-        expect(&env.admin, "init --existing skip", 0).await?;
+        expect(&env.admin, "identity new --yes", 0).await?;
         let mut relay = env.start_relay().await?;
         let id = env.write_event().await?;
         assert_eq!(env.next_message().await?.message_id(), id);

@@ -127,7 +127,10 @@ async fn commands_name_the_slot_and_the_stored_events_of_a_former_relay() -> Res
         "{notices}"
     );
     let (_, fix) = notices.trim_end().rsplit_once("configuration: postrider ").expect("a fix");
-    expect(&former.operator(), &format!("{} --yes", fix.lines().next().unwrap_or_default()), 0).await?;
+    // The former relay's operator may not search the table that has moved.
+    let fix = format!("{} --yes", fix.lines().next().unwrap_or_default());
+    expect_notice(&former.operator(), &fix, 1, "not erased in public.tenant").await?;
+    expect(&former.operator(), &format!("{fix} --except public.tenant"), 0).await?;
     ensure!(!expect(&tenant.operator(), erase, 0).await?.1.contains("still stores"));
     Ok(())
 }

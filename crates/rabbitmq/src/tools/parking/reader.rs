@@ -28,8 +28,12 @@ use crate::tools::queue_status::{LEADER_TIMEOUT, queue_status};
 const IDLE_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long to wait for another consumer of the queue to leave. It may be a permanent one.
 const REQUEUE_TIMEOUT: Duration = Duration::from_secs(1);
-/// How many messages are requested at a time. Their sizes are unknown until they arrive.
-const STEP: u16 = 4;
+/// How many messages are requested at a time. Their sizes are unknown until they arrive, so the maximum bounds the memory if
+/// large messages follow small ones. Each step costs a quorum queue two commits.
+const STEP_MIN: u16 = 4;
+const STEP_MAX: u16 = 32;
+/// Within those bounds, a step has this size if no message is larger than the earlier ones.
+const STEP_BYTES: usize = 1 << 20;
 /// No further messages are requested once the held ones take this much memory.
 const HELD_BYTES: usize = 16 << 20;
 /// How many consumers of one channel may leave messages to be requeued.
@@ -46,6 +50,8 @@ pub(super) struct Reader {
     held: BTreeMap<u64, ParkedMessage>,
     /// Their size, without those whose copies the queue has refused.
     held_bytes: usize,
+    /// The size of the largest body so far, or 0 before the first.
+    largest_bytes: usize,
     /// Whether `channel` has further unacknowledged messages, whose content was dropped.
     has_forgotten: bool,
     /// Earlier channels that have such messages.
@@ -77,6 +83,7 @@ impl Reader {
             is_quorum: false,
             held: BTreeMap::new(),
             held_bytes: 0,
+            largest_bytes: 0,
             has_forgotten: false,
             retired: Vec::new(),
             consumers: 0,
@@ -159,8 +166,8 @@ impl Reader {
     /// Reads a few messages, but at most `wanted`, and returns their number. It is 0 if the queue is empty, or has only copies.
     pub(super) async fn fetch(&mut self, wanted: usize) -> Result<usize, ParkingError> {
         let wanted = wanted.min(self.unread_originals.unwrap_or(usize::MAX));
-        let (count, before) =
-            (u16::try_from(wanted).map_or(STEP, |wanted| wanted.min(STEP)), self.held.len());
+        let count = u16::try_from(wanted).unwrap_or(u16::MAX).min(step(self.largest_bytes));
+        let before = self.held.len();
         // A prefetch count of 0 would mean no limit.
         if count == 0 {
             return Ok(0);
@@ -186,6 +193,7 @@ impl Reader {
     fn hold(&mut self, delivery: Delivery) {
         let message = ParkedMessage::of(delivery);
         self.held_bytes += message.size();
+        self.largest_bytes = self.largest_bytes.max(message.body().len().max(1));
         self.held.insert(message.tag(), message);
         self.unread_originals = self.unread_originals.map(|unread| unread.saturating_sub(1));
     }
@@ -373,5 +381,21 @@ impl Reader {
 
     fn error(&self, why: String) -> ParkingError {
         ParkingError::Queue { queue: self.queue.to_string(), why }
+    }
+}
+
+/// How many messages to request next, given the size of the largest body so far.
+fn step(largest_bytes: usize) -> u16 {
+    let fitting = STEP_BYTES.checked_div(largest_bytes).unwrap_or(0);
+    u16::try_from(fitting).unwrap_or(u16::MAX).clamp(STEP_MIN, STEP_MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn steps_are_long_only_while_all_messages_have_been_small() {
+        assert_eq!([0, 1, 32 << 10, 128 << 10, 16 << 20].map(step), [4, 32, 32, 8, 4]);
     }
 }

@@ -9,6 +9,9 @@ use crate::settings::Settings;
 use crate::tools::parking::PARKED_SUFFIX;
 
 pub(super) const CONSISTENT_HASH: &str = "x-consistent-hash";
+/// The binding argument for [`Topology::owner`]. RabbitMQ keeps bindings apart that differ in an argument, and a headers exchange
+/// does not match on one that begins with `x-`.
+pub const OWNER_ARGUMENT: &str = "x-postrider-relay";
 
 /// The queues of one consumer and the events that they receive.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -19,6 +22,8 @@ pub struct Topology {
     pub patterns: Vec<String>,
     /// Spreads the events over several queues.
     pub partitions: Option<Partitions>,
+    /// Identifies the relay that describes the consumer. Its bindings carry this value, and a queue that exists is used as it is.
+    pub owner: Option<String>,
 }
 
 /// How events are spread over several queues.
@@ -59,6 +64,8 @@ pub enum TopologyObject {
         to_exchange: bool,
         /// The binding key.
         key: String,
+        /// See [`Topology::owner`].
+        owner: Option<String>,
     },
 }
 
@@ -86,6 +93,7 @@ impl Topology {
                 destination: self.partition(index),
                 to_exchange: false,
                 key: "1".to_owned(),
+                owner: None,
             }));
             self.hash_exchange()
         } else {
@@ -97,6 +105,7 @@ impl Topology {
             destination: destination.clone(),
             to_exchange: self.partitions.is_some(),
             key: pattern.clone(),
+            owner: self.owner.clone(),
         }));
         objects
     }
@@ -112,6 +121,14 @@ impl Topology {
 
 pub(super) fn parking_queue(name: &str) -> String {
     format!("{name}{PARKED_SUFFIX}")
+}
+
+pub(super) fn binding_arguments(owner: Option<&str>) -> FieldTable {
+    let mut table = FieldTable::default();
+    if let Some(owner) = owner {
+        table.insert(OWNER_ARGUMENT.into(), AMQPValue::LongString(owner.into()));
+    }
+    table
 }
 
 fn queue_with_parking(name: String) -> [TopologyObject; 2] {
@@ -131,7 +148,8 @@ impl TopologyObject {
             Self::Exchange { hash_header: Some(header), .. } => {
                 table.insert("hash-header".into(), text(header));
             }
-            Self::Exchange { .. } | Self::Binding { .. } => {}
+            Self::Binding { owner, .. } => return binding_arguments(owner.as_deref()),
+            Self::Exchange { .. } => {}
             Self::Queue { parking, .. } => {
                 table.insert("x-queue-type".into(), text("quorum"));
                 table.insert("x-delivery-limit".into(), AMQPValue::LongInt(delivery_limit));

@@ -25,7 +25,7 @@ const AGGREGATES: u32 = 30;
 fn topology(queue: &str, partitions: u16) -> Topology {
     let partitions =
         NonZeroU16::new(partitions).map(|count| Partitions { count, hash_header: "aggregate_id".to_owned() });
-    Topology { queue: queue.to_owned(), patterns: vec![format!("{queue}.*")], partitions }
+    Topology { queue: queue.to_owned(), patterns: vec![format!("{queue}.*")], partitions, owner: None }
 }
 
 /// Publishes messages with these ids. Each has its own routing key.

@@ -34,6 +34,8 @@ pub(super) struct SurveyTimer {
     pub(super) lateness: Duration,
     /// The next survey should not wait for its interval.
     is_urgent: bool,
+    /// It runs even during a pause.
+    pub(super) is_forced: bool,
     /// An operator could decide about a quarantined row.
     has_quarantined_rows: bool,
     /// The id after which there are decisions to read.
@@ -86,6 +88,10 @@ impl WaitingRows {
         self.survey.is_urgent = true;
     }
 
+    pub(in crate::quarantine) fn look_for_cancellations(&mut self) {
+        (self.survey.is_urgent, self.survey.is_forced) = (true, true);
+    }
+
     pub(super) fn next_survey(&mut self, cx: &mut Context, now: Duration) -> Option<Task> {
         let (timer, counts) = (&mut self.survey, self.counts);
         let Some(due) = timer.due else {
@@ -98,7 +104,7 @@ impl WaitingRows {
         if !(timer.is_urgent || was_paused || timer.decisions_after.is_some() || (is_wanted && due <= now)) {
             return None;
         }
-        (timer.is_requested, timer.is_urgent) = (false, false);
+        (timer.is_requested, timer.is_urgent, timer.is_forced) = (false, false, false);
         timer.paused_since.take_if(|_| was_paused);
         Some(Task::Survey(Survey {
             aggregates: false,

@@ -1,6 +1,7 @@
 //! The pause in which `postrider consumers start` binds a queue.
 
 use postrider_relay::WindowEnd;
+use postrider_relay::quarantine::task::RequestRow;
 
 use super::env::{MS, SECOND, TestEnv, confirm};
 use crate::wal::{Command, SCHEDULED};
@@ -39,11 +40,23 @@ fn a_pause_is_reported_only_once_no_confirm_is_awaited() {
 }
 
 #[test]
+fn a_pause_ends_soon_after_it_is_cancelled() {
+    let mut env = TestEnv::new(|_| {});
+    request_pause(&mut env, "postrider", 4000);
+    env.commit_unread(1, 1);
+    assert_eq!((env.run_for(SECOND, confirm).len(), count(&env)), (0, 1));
+    let argument = r#"{"slot": "postrider", "from": 7, "to": 7}"#.to_owned();
+    let request = RequestRow { id: 8, verb: "cancel_replay".to_owned(), argument, by: "ada".to_owned() };
+    env.table.database.requests.push(request);
+    assert_eq!((env.run_for(100 * MS, confirm).len(), count(&env)), (1, 2));
+}
+
+#[test]
 fn a_timer_that_falls_due_waits_for_the_end_of_a_pause() {
     let mut env = TestEnv::new(|_| {});
     env.commit_unread(SCHEDULED, 1);
     request_pause(&mut env, "postrider", 30_000);
-    env.run_for(10 * MS, confirm);
+    env.run_for(200 * MS, confirm);
     env.table.database.now_us += 3_600_000_000;
     assert_eq!(env.run_for(29 * SECOND, confirm).len(), 0);
     assert_eq!(env.run_for(2 * SECOND, confirm).len(), 1);

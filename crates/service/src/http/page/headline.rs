@@ -26,6 +26,8 @@ pub(super) struct Headline {
     ready: Result<(), NotReady>,
     detail: String,
     has_gap: bool,
+    /// The number of described consumers that have a problem.
+    troubled_consumers: usize,
     /// The stuck events, followed by quarantined ones.
     events: Vec<Undelivered>,
 }
@@ -53,6 +55,8 @@ impl Headline {
         {
             detail.clear();
         }
+        let consumers = health_state.peers().consumers.map_or_default(|reading| reading.list);
+        let troubled_consumers = consumers.iter().filter(|consumer| !consumer.problems.is_empty()).count();
         let (severity, heading, sentence) = match ready {
             _ if !health_state.is_alive() => (
                 Severity::Bad,
@@ -68,9 +72,19 @@ impl Headline {
                 "Streaming, with events in quarantine",
                 "Some events could not be delivered. The others go to RabbitMQ as they are committed.",
             ),
+            Ok(()) if troubled_consumers > 0 => (
+                Severity::Warning,
+                "Streaming, with consumer problems",
+                "Events go to RabbitMQ as they are committed.",
+            ),
+            Ok(()) if health_state.peers().is_pruning_stopped => (
+                Severity::Warning,
+                "Streaming, but pruning has stopped",
+                "Events go to RabbitMQ as they are committed, but old rows are kept. The relay's log has the cause.",
+            ),
             _ => labels::state(ready),
         };
-        Self { severity, heading, sentence, ready, detail, has_gap, events }
+        Self { severity, heading, sentence, ready, detail, has_gap, troubled_consumers, events }
     }
 
     /// `since` is the time for which the readiness has not changed.
@@ -104,6 +118,11 @@ impl Headline {
             describe(page, event);
             advise(page, event, slot);
             page.tag("</div>");
+        }
+        if self.troubled_consumers > 0 {
+            page.tag("<p class=\"why\"><a href=\"#consumers\">").text(self.troubled_consumers);
+            page.tag(if self.troubled_consumers == 1 { " consumer needs" } else { " consumers need" });
+            page.tag(" attention</a></p>");
         }
         let start = now.saturating_sub(i64::try_from(since.as_secs()).unwrap_or(i64::MAX));
         let is_about_events = self.ready.is_ok() && self.severity != Severity::Good;

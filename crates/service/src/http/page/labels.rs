@@ -99,7 +99,7 @@ pub(super) fn meaning(reason: Reason) -> &'static str {
 }
 
 /// Formats a duration in its two largest units.
-pub(super) fn duration(time: Duration) -> String {
+pub(in crate::http) fn duration(time: Duration) -> String {
     let seconds = time.as_secs();
     match seconds {
         0 if time.is_zero() => "0 s".to_owned(),

@@ -1,6 +1,7 @@
 //! What a listener reveals, depending on its address and its token.
 
 use postrider_lookup::running_relay::Unacknowledged;
+use postrider_lookup::watch::{Inbox, Queue, Reading, Watched};
 use postrider_postgres::marking::Unmarked;
 use postrider_relay::{AggregateKey, Lsn, Outcome, OutcomeKind, Position, Reason, Snapshot};
 use tracing_subscriber::prelude::*;
@@ -32,6 +33,16 @@ fn troubled_relay() -> Arc<HealthState> {
     state.update_peers(|peers| {
         peers.quarantine_examples = vec![event(NAME, DeliveryState::Quarantined { detail: name() })];
         peers.unmarked = Some(Unmarked { rows: 1, error: Some(name()) });
+        let consumer = Watched {
+            name: "billing".to_owned(),
+            inbox: Inbox::Unreadable { error: name() },
+            queue: Queue::Unknown,
+            holds_pruning: None,
+            hold: None,
+            problems: Vec::new(),
+            next: None,
+        };
+        peers.consumers = Some(Reading { read_at: 0, list: vec![consumer.judged()] });
     });
     state.set_limiting_aggregate(Some(LimitingAggregate {
         aggregate_id: name(),

@@ -5,6 +5,7 @@ use postrider_relay::quarantine::task::{TaskId, TaskResult};
 use postrider_relay::{KeyColumns, Lsn, Relay};
 
 use super::MainLoop;
+use super::broker_record::BrokerRecord;
 use super::successor_search::SuccessorSearch;
 use crate::run::maintenance::SessionTasks;
 use crate::run::marking::receipt_writer::ReceiptWriter;
@@ -28,6 +29,7 @@ pub(super) struct OpenSession {
     pub(super) maintenance: SessionTasks,
     pub(super) successor_search: SuccessorSearch,
     pub(super) receipts: ReceiptWriter,
+    pub(super) broker_record: BrokerRecord,
 }
 
 /// The result of some work of a session.
@@ -89,6 +91,7 @@ impl<S: EventSource> MainLoop<S> {
             receipts: self.maintenance.marker.start_session(&session),
             maintenance: self.maintenance.start_session(session.server),
             successor_search: SuccessorSearch::default(),
+            broker_record: BrokerRecord::new(session.identity, session.broker),
             id_scope: session.id_scope,
             timeline: None,
             is_cut_off: false,

@@ -11,12 +11,13 @@ use super::{Context, Pruning, consumer_holds};
 
 /// Prunes every `prune.every_s` if `prune.older_than` is set. The next session repeats a cancelled run at once.
 pub(super) async fn run(context: &Context, server: &Server) {
-    let Context { config, metrics, next_prune, is_pruning_stopped, .. } = context;
+    let Context { config, health_state, metrics, next_prune, is_pruning_stopped, .. } = context;
     let Some(older_than) = config.prune.older_than.filter(|_| context.pruning == Pruning::AsConfigured)
     else {
         return;
     };
     loop {
+        health_state.update_peers(|peers| peers.is_pruning_stopped = is_pruning_stopped.get());
         metrics.set_pruning_stopped(is_pruning_stopped.get());
         sleep_until(next_prune.get()).await;
         match Box::pin(prune(context, server, older_than)).await {
@@ -61,7 +62,7 @@ async fn prune(context: &Context, server: &Server, older_than: Duration) -> Resu
         return Ok(is_complete);
     };
     for consumer in &config.consumers {
-        match pruning::prune_inbox(&admin, consumer, age, false).await {
+        match pruning::prune_inbox(config, &admin, consumer, age, false).await {
             Ok(0) => {}
             Ok(rows) => info!(consumer = consumer.name, rows, "deleted old rows of an inbox"),
             Err(error) => {
@@ -73,9 +74,12 @@ async fn prune(context: &Context, server: &Server, older_than: Duration) -> Resu
     Ok(is_complete)
 }
 
-fn log_result(Pruned { table, rows, partitions, waiting, quarantined, recent, held_by }: &Pruned) {
+fn log_result(pruned: &Pruned) {
+    let Pruned {
+        table, rows, partitions, waiting, quarantined, recent, filtered, undecided, held_by, ..
+    } = pruned;
     for reason in held_by {
-        warn!(table, waiting, "old outbox rows are kept because {reason}");
+        warn!(table, waiting, filtered, undecided, "old outbox rows are kept because {reason}");
     }
     let partitions = partitions.len();
     if *rows > 0 || partitions > 0 {
@@ -86,9 +90,10 @@ fn log_result(Pruned { table, rows, partitions, waiting, quarantined, recent, he
             waiting,
             quarantined,
             recent,
+            filtered,
             "deleted rows of the outbox older than prune.older_than"
         );
     } else {
-        debug!(table, waiting, quarantined, recent, "no row of the outbox to delete");
+        debug!(table, waiting, quarantined, recent, filtered, "no row of the outbox to delete");
     }
 }

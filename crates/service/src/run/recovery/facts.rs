@@ -135,10 +135,8 @@ impl Facts {
             (None, failed) => (Slot::Missing, failed),
             (Some(slot), failed) if !slot.is_ours(&inspection.database) => {
                 match failed.as_ref().map(|p| p.reason) {
-                    // The fix for these is a recovery, which would refuse the slot.
-                    Some(Reason::NoPublication | Reason::PublicationReplaced) => {
-                        (Slot::Foreign, inspection.check_slot(target).err())
-                    }
+                    // The fix for a missing publication is a recovery, which would refuse this slot.
+                    Some(Reason::NoPublication) => (Slot::Foreign, inspection.check_slot(target).err()),
                     _ => (Slot::Foreign, failed),
                 }
             }

@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use futures_util::future::BoxFuture;
 use postrider_config as config;
 use postrider_config::{Config, ConfigError, build};
+use postrider_lookup::broker::check_if_reachable;
 use postrider_postgres::preflight;
 use postrider_postgres::preflight::tables::{self, Listed, Unlisted};
 use postrider_postgres::source::watch::{Next, Wait, Watch};
@@ -43,6 +44,7 @@ pub struct Polling {
 struct Settings {
     server: Server,
     target: RelayTarget,
+    publisher: postrider_rabbitmq::Settings,
     listed: Listed,
     watch: Watch,
     polling: config::Polling,
@@ -119,6 +121,7 @@ impl Settings {
     async fn take_lease(self, admin: Admin, holder: LeaseHolder, is_first: bool) -> Result<Attempt, Error> {
         let target = &self.target;
         self.supported.clone()?;
+        let (identity, broker) = check_if_reachable(&self.publisher, &admin, target.slot()).await?;
         if is_first {
             let inspection = preflight::check_polling(&admin, target, false).await?;
             check_at_startup(&admin, target, &inspection, self.end.is_some()).await?;
@@ -170,6 +173,8 @@ impl Settings {
             fence: Fence::Lease(holder),
             server,
             id_scope: IdScope::CommitTime,
+            identity,
+            broker,
             source_identity,
             tables,
             routes,
@@ -200,6 +205,7 @@ impl Polling {
         let settings = Settings {
             server: build::server(config)?,
             target: build::target(config)?,
+            publisher: build::publisher(config)?,
             listed: build::listed_tables(config),
             watch: Watch::default(),
             polling: config.polling,

@@ -66,6 +66,7 @@ pub struct Replication {
 struct Settings {
     server: Server,
     target: RelayTarget,
+    publisher: postrider_rabbitmq::Settings,
     listed: Listed,
     report_every: Duration,
     stalled_after: Duration,
@@ -106,6 +107,7 @@ impl Replication {
         let settings = Settings {
             server: build::server(config)?,
             target: build::target(config)?,
+            publisher: build::publisher(config)?,
             listed: build::listed_tables(config),
             report_every: config.postgres.report_every,
             stalled_after: config.http.stalled_after,

@@ -18,9 +18,9 @@ pub(super) struct Metric {
 }
 
 impl Metric {
-    /// Whether the relay exports this metric, rather than a consumer.
+    /// Whether the metric describes a relay, rather than a consumer.
     pub(super) fn is_from_relay(&self) -> bool {
-        !self.name.starts_with("postrider_inbox_")
+        !["postrider_inbox_", "postrider_consumer_"].iter().any(|prefix| self.name.starts_with(prefix))
     }
 }
 

@@ -166,9 +166,14 @@ fn why_empty(metric: &Metric, unit: Unit) -> &'static str {
         ("slot_wal_status", _) => "No relay reads a slot. Polling needs none.",
         ("canary_seconds", _) => "No test event has arrived. The canary needs canary.every_s.",
         ("spans_total", _) => "No spans in this period. Traces need OTEL_EXPORTER_OTLP_ENDPOINT.",
-        ("inbox_longest_attempt_seconds", _) => "Prometheus scrapes no exporter with inbox.queries.yml.",
+        ("inbox_longest_attempt_seconds", _) => {
+            "Prometheus scrapes no relay with a described consumer, and no exporter."
+        }
+        _ if name.starts_with("consumer_") => {
+            "No active relay has a described consumer for which it knows this."
+        }
         (_, Kind::Gauge) if name.starts_with("inbox_deferred_") => {
-            "No message is deferred, or Prometheus scrapes no exporter with inbox.queries.yml."
+            "No message is deferred, or Prometheus scrapes no relay with a described consumer, and no exporter."
         }
         ("inbox_handler_seconds", _) => "No message was handled, or Prometheus scrapes no consumer.",
         _ if !metric.is_from_relay() => "Prometheus scrapes no consumer.",

@@ -2,32 +2,66 @@ package main
 
 import (
 	"context"
-	"fmt"
 	"os"
+	"time"
 
 	"github.com/jackc/pgx/v5"
+	"github.com/jackc/pgx/v5/pgconn"
 	amqp "github.com/rabbitmq/amqp091-go"
 )
 
-// handwritten is the baseline for the cost of a message: the least that a consumer needs to apply each message once.
-// It does not retry, reconnect or group its acknowledgements. Like the library, it prepares no statements.
+const (
+	prefetch             = 64
+	acknowledgementDelay = 200 * time.Millisecond
+)
+
+// handwritten is the baseline for the cost of a message: the fastest consumer that applies each message once, in a
+// transaction of its own. It prepares its statements and groups its acknowledgements, and neither retries nor reconnects.
 func handwritten(ctx context.Context) {
-	config := must(pgx.ParseConfig(os.Getenv("DATABASE_URL")))
-	config.DefaultQueryExecMode = pgx.QueryExecModeCacheDescribe
-	db := must(pgx.ConnectConfig(ctx, config))
+	db := must(pgx.Connect(ctx, os.Getenv("DATABASE_URL")))
 	broker := must(amqp.Dial(os.Getenv("AMQP_URL")))
 	defer broker.Close()
 	channel := must(broker.Channel())
-	check(channel.Qos(32, 0, false))
-	deliveries := must(channel.ConsumeWithContext(ctx, os.Getenv("QUEUE"), "", false, false, false, false, nil))
-	fmt.Println("status ready")
-	ctx = context.WithoutCancel(ctx)
-	for d := range deliveries {
-		tx := must(db.Begin(ctx))
-		if must(tx.Exec(ctx, "insert into handwritten_inbox values ($1) on conflict do nothing", d.MessageId)).RowsAffected() == 1 {
-			must(tx.Exec(ctx, "select handle($1, $2, $3, $4, $5)", d.MessageId, d.Type, d.Headers["tenant"], d.Body, d.CorrelationId))
+	check(channel.Qos(prefetch, 0, false))
+	deliveries := must(channel.Consume(os.Getenv("QUEUE"), "", false, false, false, false, nil))
+	var committed, acknowledged uint64
+	acknowledge := func() {
+		if committed > acknowledged {
+			check(channel.Ack(committed, true))
+			acknowledged = committed
 		}
-		check(tx.Commit(ctx))
-		check(d.Ack(false))
 	}
+	defer acknowledge()
+	for timer := time.Tick(acknowledgementDelay); ; {
+		select {
+		case <-ctx.Done():
+			return
+		case <-timer:
+			acknowledge()
+		case d, open := <-deliveries:
+			if !open {
+				panic("the broker has closed the channel")
+			}
+			applyOnce(db, d)
+			if committed = d.DeliveryTag; committed-acknowledged >= prefetch/2 {
+				acknowledge()
+			}
+		}
+	}
+}
+
+func applyOnce(db *pgx.Conn, d amqp.Delivery) {
+	ctx := context.Background() // pgx need not watch a context that cannot end.
+	var isNew bool
+	var opening pgx.Batch
+	opening.Queue("begin")
+	opening.Queue("insert into handwritten_inbox values ($1) on conflict do nothing", d.MessageId).Exec(func(tag pgconn.CommandTag) error {
+		isNew = tag.RowsAffected() == 1
+		return nil
+	})
+	check(db.SendBatch(ctx, &opening).Close())
+	if isNew {
+		must(db.Exec(ctx, "select handle($1, $2, $3, $4, $5)", d.MessageId, d.Type, d.Headers["tenant"], d.Body, d.CorrelationId))
+	}
+	must(db.Exec(ctx, "commit"))
 }

@@ -32,7 +32,7 @@ func startOptions() inbox.Options {
 		Partitions:     number("PARTITIONS"),
 		Workers:        number("WORKERS"),
 		BatchSize:      number("BATCH_SIZE"),
-		BatchWait:      cmp.Or(time.Duration(number("BATCH_WAIT_MS"))*time.Millisecond, -1),
+		BatchWait:      time.Duration(number("BATCH_WAIT_MS")) * time.Millisecond,
 		OnOutcome: func(m inbox.Delivery, outcome string, _ time.Duration) {
 			if m.Type != "placed" {
 				fmt.Println("outcome", m.ID, outcome)

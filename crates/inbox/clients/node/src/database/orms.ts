@@ -6,7 +6,7 @@ import { sqlstate, unexpected } from '../model/errors';
 import { stackWithoutValues, withoutValues } from '../model/redaction';
 import { ignore, noteBorrowed } from './application-pool';
 import { isPostgresJs, whileConnected } from './postgres-js';
-import { isPrisma8, type Prisma8Transaction, prisma8Queryable } from './prisma8';
+import { isPrisma8, type Prisma8Transaction, prisma8Queryable, rethrowRollback } from './prisma8';
 import { RETURNED, withClient } from './revocable';
 import {
   ACCEPTED,
@@ -25,7 +25,12 @@ interface DrizzleTransaction {
   execute(query: never): PromiseLike<unknown>;
 }
 
-/** A pg client, the transaction of Prisma or Drizzle, or a `Queryable` around that of another ORM. */
+/**
+ * A pg client, the transaction of Prisma or Drizzle, or a `Queryable` around that of another ORM.
+ *
+ * The helpers refuse a handler's connection, or a transaction of Prisma, after it has ended. They do the same for a
+ * transaction of Drizzle on pg, unless another transaction has begun on its connection.
+ */
 export type Transaction = Queryable | PrismaTransaction | Prisma8Transaction | DrizzleTransaction;
 
 /** Prisma limits a transaction to 5 seconds by default. This is the longest time that a timer accepts. */
@@ -59,7 +64,9 @@ export function withPrisma<T extends Transaction>(
   if (typeof Object(client)[method] !== 'function')
     throw unexpected('a PrismaClient or a client of Prisma 8', client);
   const adapter: Database<T> = (work) =>
-    Object(client)[method]((tx: T) => work(tx, asQueryable(tx)), options);
+    Promise.resolve(Object(client)[method]((tx: T) => work(tx, asQueryable(tx)), options)).catch(
+      rethrowRollback,
+    );
   if (isNested) nestedAdapters.add(adapter);
   return withPlainQueries(adapter, client);
 }

@@ -1,5 +1,6 @@
 /** Runs the library's SQL through Prisma 8, which shares no method with earlier versions. */
 
+import { RolledBackError } from './proof';
 import { ON_PRIMARY } from './routing';
 import type { Queryable } from './sql';
 
@@ -22,6 +23,11 @@ export function isPrisma8(value: unknown): value is Prisma8Transaction {
   return [raw?.sql, query, execute].every((method) => typeof method === 'function');
 }
 
+/** Prisma 8.1 notices a COMMIT that was a rollback. Its error may have no SQLSTATE, like that of a lost connection. */
+export function rethrowRollback(error: unknown): never {
+  throw Object(error).cause?.code === 'DRIVER.TRANSACTION_ROLLED_BACK' ? new RolledBackError() : error;
+}
+
 export function prisma8Queryable(transaction: Prisma8Transaction): Queryable {
   const raw = (text: string, values: unknown[]) => {
     const [parts, bound] = asTemplate(text, values);
@@ -29,14 +35,12 @@ export function prisma8Queryable(transaction: Prisma8Transaction): Queryable {
   };
   return {
     async query(text, values) {
-      if (!text.startsWith(ON_PRIMARY) && !text.startsWith('fetch')) {
+      if (!text.startsWith(ON_PRIMARY)) {
         await transaction.execute(raw(text, values).affectedCount().build());
         return { rows: [] };
       }
-      // Prisma must know the columns. The library reads only the first, which gets the name that it has in a FETCH.
-      const named = text.startsWith('fetch')
-        ? text
-        : `${ON_PRIMARY}with result (verdict) as materialized (${text}) select verdict::text from result`;
+      // Prisma must know the columns. The library reads only the first.
+      const named = `${ON_PRIMARY}with result (verdict) as materialized (${text}) select verdict::text from result`;
       return { rows: (await transaction.query(raw(named, values).returnsRow(COLUMNS).build())) as unknown[] };
     },
   };

@@ -53,7 +53,7 @@ export class Proof {
   isWaived = false;
   private runs = 0;
 
-  /** Splits the result of a query from `withTicket`, and returns the query's own value. */
+  /** Splits the result of a claim or of a query from `withTicket`, and returns the query's own value. */
   takeTicket(answer: string): string {
     const [value = '', ticket] = answer.split('@');
     [this.ticket, this.isWaived] = [ticket, false];

@@ -5,6 +5,7 @@
  */
 
 import type { Client } from 'pg';
+import { isPlain } from './plain';
 import { drizzleStatement } from './sql';
 import { inStep, type Step, Steps } from './steps';
 
@@ -21,8 +22,12 @@ const SENDING: PropertyKey[] = ['query', 'unsafe', 'savepoint', 'end'];
 
 const RELEASE = /^release savepoint sp\d+$/;
 
-/** Calls `handler` with a view of `transaction`. Prisma refuses late queries by itself. */
-export async function lend<T>(transaction: T, handler: (transaction: T) => unknown): Promise<void> {
+/**
+ * Calls `handler` with a view of `transaction`. Prisma refuses late queries by itself.
+ *
+ * @returns whether the transaction is a pg client, on which the handler has sent only plain statements.
+ */
+export async function lend<T>(transaction: T, handler: (transaction: T) => unknown): Promise<boolean> {
   const steps = new Steps();
   const guard = new Guard('the handler has returned or run out of time', steps);
   const members: Members = Object(transaction);
@@ -34,6 +39,7 @@ export async function lend<T>(transaction: T, handler: (transaction: T) => unkno
       await steps.waitForLate(() => (transaction as Drizzle).execute(drizzleStatement('select 1', [])));
     }
     steps.requireFinished();
+    return guard.isPlain && isPg(members);
   } catch (error) {
     steps.abandon();
     throw error;
@@ -45,6 +51,8 @@ export async function lend<T>(transaction: T, handler: (transaction: T) => unkno
 /** Makes views of a connection that refuse statements once it has been revoked, and reports their use to `steps`. */
 export class Guard {
   isRevoked = false;
+  /** Whether all statements have passed through a view, and were plain. */
+  isPlain = true;
 
   /** @param reason Tells the sender of a refused statement why the transaction has ended. */
   constructor(
@@ -64,6 +72,7 @@ export class Guard {
     return new Proxy(client, {
       get: (target, name) => {
         if (name === RETURNED) return this.isRevoked;
+        if (name === 'connection') this.isPlain = false;
         const member = (target as Members)[name];
         if (typeof member !== 'function' || !SENDING.includes(name)) return member;
         return (...values: unknown[]) => inStep(owner, () => this.call(member.bind(target), name, values));
@@ -82,6 +91,7 @@ export class Guard {
       this.steps?.noteRefusal();
       return this.refuse(name, callback);
     }
+    this.isPlain &&= isPlain(values[0]);
     if (name === 'savepoint' && typeof callback === 'function') {
       const start = (work: Work) => send(...values.slice(0, -1), work);
       const run = (step?: Step) => this.savepoint(start, callback as Work, step);

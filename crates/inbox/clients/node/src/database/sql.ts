@@ -1,6 +1,7 @@
 /** The interface through which the library reaches a driver or an ORM, and its implementation for pg. */
 
 import { type Client, escapeLiteral, type QueryResult } from 'pg';
+import { isIdleInTransaction } from './plain';
 import { RolledBackError } from './proof';
 import { onPrimary } from './routing';
 
@@ -11,7 +12,11 @@ export interface Queryable {
 
 /**
  * Calls `work` in a new transaction, and commits unless it rejects. `work` takes the handler's second
- * argument and a way to run the library's SQL. Several calls can be in progress at once.
+ * argument and a way to run the library's SQL. Several calls can be in progress at once, and need separate
+ * connections.
+ *
+ * If a handler exceeds its time limit on a driver that the library does not know, the library ends the session, but
+ * `work` rejects only when the handler has returned.
  *
  * The intersection lets an adapter be written inline. TypeScript postpones a generic call that returns a plain function
  * type, and would check the handler before it knows `T`.
@@ -56,6 +61,10 @@ export class Pipelined implements Queryable {
 
   constructor(private readonly client: Client) {}
 
+  get isIdleInTransaction(): boolean {
+    return isIdleInTransaction(this.client);
+  }
+
   query(text: string, values: unknown[]): Promise<QueryResult> {
     return this.client.query(text, values);
   }
@@ -68,17 +77,18 @@ export class Pipelined implements Queryable {
     this.committed = true;
   }
 
+  /** Returns the rows of the last SELECT. With a setup, `text` may have further statements after that. */
   async send(setup: string[], text: string, values: (string | null)[]): Promise<unknown[]> {
     if (setup.length === 0) return (await this.query(text, values)).rows;
-    // Only a query without parameters can have several statements.
-    const query = text.replace(/\$(\d+)/g, (_, number) => {
+    // Only a query without parameters can have several statements. A literal needs no cast to text.
+    const query = text.replace(/\$(\d+)(?:::text)?/g, (_, number) => {
       const value = values[number - 1];
       return value == null ? 'null' : escapeLiteral(value);
     });
     const results: QueryResult | QueryResult[] = await this.client.query(
       ['begin', ...setup, query].join(';'),
     );
-    return [results].flat().at(-1)?.rows ?? [];
+    return [results].flat().findLast(({ command }) => command === 'SELECT')?.rows ?? [];
   }
 }
 

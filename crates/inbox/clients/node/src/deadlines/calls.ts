@@ -1,7 +1,7 @@
 /** The library's short transactions, and the proof of each commit that leads to an acknowledgement. */
 
 import { escapeLiteral } from 'pg';
-import { meaningOf, QUESTION, RolledBackError, UnknownOutcomeError } from '../database/proof';
+import { meaningOf, QUESTION, RolledBackError, UnknownOutcomeError, withTicket } from '../database/proof';
 import type { Connection, Source } from '../database/source';
 import { nestedAdapters, ownAdapters, Pipelined, type Statement } from '../database/sql';
 import { describe, sqlstate } from '../model/errors';
@@ -51,7 +51,7 @@ export class Calls<T> {
 
   /** Runs a statement in a READ COMMITTED transaction of its own, and returns its value. */
   async call(
-    statement: Statement,
+    [text, values]: Statement,
     { bind, isImpatient, needsProof = false }: CallOptions = {},
   ): Promise<string> {
     let value = '';
@@ -59,7 +59,9 @@ export class Calls<T> {
       const [begin, settings] = callSetup(this.limits, isImpatient ? LOCK_WAIT_MS : 0, needsProof);
       if (bind) await watch.fetch([settings], [begin]);
       const before = bind ? [] : [begin, settings];
-      value = await (needsProof ? watch.fetchWithTicket(statement, before) : watch.fetch(statement, before));
+      value = await (needsProof
+        ? watch.fetchWithTicket([withTicket(text), values], before)
+        : watch.fetch([text, values], before));
     });
     return value;
   }

@@ -1,5 +1,5 @@
 /**
- * The time limits, and the first statements of every transaction, which make the server enforce them too.
+ * The time limits, and the first statements of a short transaction, which make the server enforce them too.
  *
  * All settings are local, so that a pooler can be used. The libraries of all languages send the same statements, which
  * are in crates/inbox/tests/deadlines.json.
@@ -12,7 +12,7 @@ const LONGEST_MS = 24 * 86_400_000;
 /** The time by which a deadline exceeds the statement timeout. */
 const GRACE_MS = 5000;
 /** The server waits longer than the library, which can name the option in its error. */
-const SERVER_GRACE_MS = 2000;
+export const SERVER_GRACE_MS = 2000;
 
 export interface Limits {
   readonly handlerMs: number;
@@ -33,20 +33,6 @@ export function limitsOf({ handlerTimeoutMs = 60_000, statementTimeoutMs = 30_00
   return { handlerMs, statementMs, deadlineMs: statementMs + GRACE_MS };
 }
 
-/** Begins the transaction of a handler, at the isolation level of the application. */
-export function handlerSetup(limits: Limits): [string, string] {
-  return [
-    'set transaction read write',
-    `select set_config('statement_timeout', '${limits.statementMs}', true), ` +
-      `set_config('lock_timeout', '0', true), ${sessionLimits(limits)}`,
-  ];
-}
-
-/** Does the same in the FROM clause of the claim, which saves an ORM several round trips. */
-export function guardCall(limits: Limits): string {
-  return `(select ${sessionLimits(limits)} from postrider.inbox_guard(null, ${limits.statementMs})) as guard`;
-}
-
 /** Begins a short transaction of the library. Only one whose commit has to be proven can wait for a standby. */
 export function callSetup(limits: Limits, lockTimeoutMs: number, needsProof: boolean): [string, string] {
   return [
@@ -56,17 +42,4 @@ export function callSetup(limits: Limits, lockTimeoutMs: number, needsProof: boo
       "set_config('idle_in_transaction_session_timeout', '20000', true)" +
       (needsProof ? '' : ", set_config('synchronous_commit', 'local', true)"),
   ];
-}
-
-/**
- * Ends the session of a client that is frozen or gone, whether that is idle, receiving a result, or waiting for a
- * statement. Servers on other systems refuse or log the two settings for the socket.
- */
-function sessionLimits({ handlerMs }: Limits): string {
-  const ms = handlerMs + SERVER_GRACE_MS;
-  return (
-    `set_config('idle_in_transaction_session_timeout', '${ms}', true), case when version() ~ 'linux' ` +
-    `then concat(set_config('tcp_user_timeout', '${ms}', true), ` +
-    "set_config('client_connection_check_interval', '1000', true)) end"
-  );
 }

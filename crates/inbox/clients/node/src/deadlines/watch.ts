@@ -3,7 +3,7 @@
 import { destroy, isLeftOpen } from '../database/open-results';
 import { isOrm } from '../database/orms';
 import { cancelStatements } from '../database/postgres-js';
-import { Proof, withTicket } from '../database/proof';
+import { Proof } from '../database/proof';
 import { clientOf } from '../database/revocable';
 import type { Borrower, Connection } from '../database/source';
 import { fetch, type Queryable, type Statement } from '../database/sql';
@@ -111,10 +111,10 @@ export class Watch implements Borrower {
     return value;
   }
 
-  /** Runs the first query of a transaction whose commit can lead to an acknowledgement. */
-  async fetchWithTicket([text, values]: Statement, setup?: string[]): Promise<string> {
+  /** Runs the first query of a transaction whose commit can lead to an acknowledgement. It returns a ticket too. */
+  async fetchWithTicket(statement: Statement, setup?: string[]): Promise<string> {
     this.hasEnded = false;
-    return this.proof.takeTicket(await this.fetch([withTicket(text), values], setup));
+    return this.proof.takeTicket(await this.fetch(statement, setup));
   }
 
   /** Applies the time limit to a handler and its cleanup. */

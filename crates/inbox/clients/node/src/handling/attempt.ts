@@ -14,7 +14,6 @@ import { RolledBackError, UnknownOutcomeError } from '../database/proof';
 import { lend } from '../database/revocable';
 import { Pipelined } from '../database/sql';
 import { type Calls, LOCK_WAIT_MS } from '../deadlines/calls';
-import { guardCall, handlerSetup } from '../deadlines/setup';
 import { CrowdedError, DeadlineError, LimitError, type Watch } from '../deadlines/watch';
 import type { Work } from '../deadlines/watchdog';
 import { describe, EarlyError, MismatchError, PoisonError, readable, sqlstate } from '../model/errors';
@@ -22,22 +21,13 @@ import type { Delivered, Inbox, Outcome } from '../model/message';
 import type { AttemptOptions } from '../model/options';
 import { causedBy } from '../outbox/cause';
 import { inSpan } from '../telemetry/tracing';
-import {
-  ANY_ISOLATION,
-  type Claim,
-  checkedPosition,
-  claimOf,
-  claimStatement,
-  positionOf,
-  SUPPORTED_INBOX,
-  shouldProcess,
-} from './claims';
+import { type Claim, checkedPosition, claimFirst, claimOf, positionOf, shouldProcess } from './claims';
 import type { Deferrals } from './deferrals';
 import { Job } from './job';
-import { decodeMessage } from './properties';
+import { copyMessage } from './properties';
 import { describeOutage, type Reporter } from './reporter';
 import type { Kind, Result } from './result';
-import { GUARD, handleAll, ROLLBACK, TransactionRecord } from './transaction';
+import { handleAll, ROLLBACK, SAVEPOINT, TransactionRecord } from './transaction';
 
 /**
  * Writes through its second argument, and neither commits nor rolls back.
@@ -58,6 +48,7 @@ const UNCLAIMED: Kind[] = ['stale', 'early', 'mismatch', 'invalid', 'contended']
 
 const CONTENDED = 'another transaction holds this message or its aggregate';
 
+const READ_WRITE = 'set transaction read write';
 const READ_ONLY_ROLE = "select current_setting('default_transaction_read_only')";
 
 /** For how long batches take turns after one of them had a conflict. */
@@ -95,7 +86,7 @@ export class Attempt<T> {
    * it was not reached, or was rolled back for a shutdown or for another job.
    */
   async run(jobs: Job[], handler: Handler<T>): Promise<[Job, Result][]> {
-    const [first, started] = [jobs[0] as Job, performance.now()];
+    const [first, record, started] = [jobs[0] as Job, new TransactionRecord(), performance.now()];
     const refused = (error: unknown): [Job, Result][] => [[first, beforeHandler(error)]];
     let claim: Claim;
     try {
@@ -105,12 +96,16 @@ export class Attempt<T> {
       if (!(error instanceof PoisonError)) throw error;
       return refused(error);
     }
-    const results = await this.handle(jobs, claim, handler).catch(async (error): Promise<[Job, Result][]> => {
-      const isContended = isTimeout(error) && (await this.acceptsOtherMessages());
-      return isContended ? [[first, { kind: 'contended', text: CONTENDED, error }]] : refused(error);
-    });
-    const ms = (performance.now() - started) / jobs.filter((job) => job.tried).length;
+    const results = await this.handle(jobs, claim, handler, record).catch(
+      async (error): Promise<[Job, Result][]> => {
+        const isContended = isTimeout(error) && (await this.acceptsOtherMessages());
+        return isContended ? [[first, { kind: 'contended', text: CONTENDED, error }]] : refused(error);
+      },
+    );
+    const ms = (performance.now() - started) / record.reached;
     for (const job of jobs) job.ms = ms;
+    // The jobs before one whose handler has failed can form a batch again.
+    if (record.failure) for (const job of jobs) job.tried = job === record.failure[0];
     const result = results[0]?.[1];
     if (result?.kind === 'conflict' && jobs.length > 1) this.split(result.error);
     if (result && UNCLAIMED.includes(result.kind))
@@ -127,8 +122,13 @@ export class Attempt<T> {
   }
 
   /** Claims, handles and commits. Rejects if it has not reached a handler, or the database has left the outcome open. */
-  private async handle(jobs: Job[], claim: Claim, handler: Handler<T>): Promise<[Job, Result][]> {
-    const [first, record, { signal }] = [jobs[0] as Job, new TransactionRecord(), this.options];
+  private async handle(
+    jobs: Job[],
+    claim: Claim,
+    handler: Handler<T>,
+    record: TransactionRecord,
+  ): Promise<[Job, Result][]> {
+    const [first, { signal }] = [jobs[0] as Job, this.options];
     if (first.message.redelivered && !first.noted && !first.taken) {
       if (isWorn(first.message)) return [[first, { kind: 'worn' }]];
       const refusal = await this.store.noteStart(first, claim);
@@ -190,16 +190,16 @@ export class Attempt<T> {
     work: Work<T>,
     { takeTurn = false, statementMs = this.calls.limits.statementMs },
   ): Promise<boolean> {
-    const limits = { ...this.calls.limits, statementMs };
+    const [text, values] = claimFirst(claim, { ...this.calls.limits, statementMs }, takeTurn);
+    const fullSetup = [READ_WRITE, `set local statement_timeout = ${statementMs}`];
+    // An ORM needs a round trip for each statement before the claim. The wait for a turn can exceed the role's timeout.
+    const ormSetup = this.hasReadOnlyRole || takeTurn ? fullSetup : [];
     try {
       await this.calls.transact(async (transaction, watch) => {
-        // An ORM needs a round trip for each statement of the setup.
-        record.oneCall = !(watch.sql instanceof Pipelined || this.hasReadOnlyRole || takeTurn);
-        const [source, statements] = record.oneCall
-          ? [guardCall(limits), []]
-          : [ANY_ISOLATION, [...handlerSetup(limits), ...(takeTurn ? [this.turn()] : []), ...GUARD]];
-        const query = claimStatement(claim, `${source} ${SUPPORTED_INBOX}`);
-        const verdict = await watch.fetchWithTicket(query, statements);
+        record.hasSavepoint = watch.sql instanceof Pipelined;
+        // The savepoint follows the claim, because a handler's SQL error would otherwise undo the timeouts.
+        const [query, setup] = record.hasSavepoint ? [`${text};${SAVEPOINT}`, fullSetup] : [text, ormSetup];
+        const verdict = await watch.fetchWithTicket([query, values], setup);
         this.reporter.health?.clear('database');
         if (verdict === 'defer') throw DEFER;
         shouldProcess(verdict);
@@ -209,7 +209,8 @@ export class Attempt<T> {
       return true;
     } catch (error) {
       if (error === ROLLBACK) return false;
-      if (record.claimed.length > 0 || !record.oneCall || sqlstate(error) !== '25006') throw error;
+      const wasReadWrite = record.hasSavepoint || ormSetup.length > 0;
+      if (record.claimed.length > 0 || wasReadWrite || sqlstate(error) !== '25006') throw error;
       // A standby causes the same error, and another setup does not help there.
       this.hasReadOnlyRole = (await this.calls.call([READ_ONLY_ROLE])) === 'on';
       if (!this.hasReadOnlyRole) throw error;
@@ -217,12 +218,18 @@ export class Attempt<T> {
     return this.transact(job, claim, record, work, { takeTurn, statementMs });
   }
 
-  /** Rejects with the handler's error even if ending its span or recording its metrics fails too. */
-  private async invoke(handler: Handler<T>, job: Job, transaction: T, watch: Watch): Promise<unknown> {
-    // A copy made from the stored form is exactly what a retry would get, and the handler may change it.
-    const message = decodeMessage(job.properties, Buffer.from(job.message.body));
+  /**
+   * Returns whether the handler has sent only plain statements. Rejects with its error even if ending its span or
+   * recording its metrics fails too.
+   */
+  private async invoke(handler: Handler<T>, job: Job, transaction: T, watch: Watch): Promise<boolean> {
+    const message = copyMessage(job.message); // The handler may change it.
     const call = (lent: T) =>
       watch.callHandler(async (signal) => requireFinished(await handler(message, lent, signal)));
+    let isPlain = false;
+    const succeed = (wasPlain: boolean) => {
+      isPlain = wasPlain;
+    };
     let failure: { error: unknown } | undefined;
     const remember = (error: unknown) => {
       failure = { error: readable(error) };
@@ -230,10 +237,11 @@ export class Attempt<T> {
     };
     const handle = () =>
       inSpan(this.inbox.consumer, this.options.queue ?? '', message, () =>
-        causedBy(message, () => lend(transaction, call)).catch(remember),
+        causedBy(message, () => lend(transaction, call)).then(succeed, remember),
       );
     try {
-      return await (this.reporter.metrics?.measure(handle) ?? handle());
+      await (this.reporter.metrics?.measure(handle) ?? handle());
+      return isPlain;
     } catch (fault) {
       if (!failure) throw readable(fault);
       if (!Object.is(fault, failure.error)) {
@@ -243,18 +251,12 @@ export class Attempt<T> {
     }
   }
 
-  /** Deals with an error of a batch that costs no attempt. The jobs that it reached are now `tried`. */
+  /** Deals with an error of a batch that costs no attempt. The jobs that may have caused it are `tried`. */
   private split(error: unknown): [] {
     this.reporter.warn(`a batch failed, so its messages are handled singly: ${describe(error)}`);
     // Concurrent batches that update the same rows would deadlock again and again.
     if (isConflict(error)) this.turnsUntil = performance.now() + TURNS_MS;
     return [];
-  }
-
-  /** Waits for the other batches of this consumer that have taken this lock, in any process. */
-  private turn(): string {
-    const name = Buffer.from(this.inbox.consumer).toString('hex');
-    return `select pg_advisory_xact_lock(1886352245, hashtext('${name}'))::text`;
   }
 }
 

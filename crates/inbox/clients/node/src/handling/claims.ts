@@ -1,8 +1,9 @@
 /** Checks the id and the position of a message, and builds the statements that claim it. */
 
-import { createHash } from 'node:crypto';
+import { hash as digest } from 'node:crypto';
 import type { Statement } from '../database/sql';
-import { EarlyError, MismatchError, PoisonError, wellFormed } from '../model/errors';
+import { type Limits, SERVER_GRACE_MS } from '../deadlines/setup';
+import { EarlyError, MismatchError, PoisonError } from '../model/errors';
 import type { Inbox, Message } from '../model/message';
 
 export function asInbox(given: Inbox | string): Inbox {
@@ -35,7 +36,7 @@ export function aggregateOf({ headers }: Message): string | null {
 
 /** Replaces what PostgreSQL cannot store in a text. */
 export function storable(text: string): string {
-  return wellFormed(text).replaceAll('\0', '\uFFFD');
+  return text.toWellFormed().replaceAll('\0', '\uFFFD');
 }
 
 /** A message's place in its aggregate. */
@@ -98,54 +99,40 @@ export function claimOf(inbox: Inbox, message: Message, origin?: Origin): Claim 
   return { consumer, id, source, hash: hash(message), aggregate, seq, startAtOne, origin };
 }
 
-/** A source for `claimStatement` that allows the claim at every isolation level. */
-export const ANY_ISOLATION = "set_config('postrider.any_isolation', 'on', true)";
-
-/**
- * Refuses an inbox before version 12, which added this function. The server resolves the name when it parses a
- * statement, so nothing runs on such an inbox.
- */
-export const SUPPORTED_INBOX = "where 'postrider.inbox_rename_queue'::regproc is not null";
-
-/** Claims a message and returns the verdict. `from` prepares the transaction for that. */
-export function claimStatement(claim: Claim, from = ANY_ISOLATION): Statement {
-  const { consumer, id, source, aggregate, seq, startAtOne, hash, origin, taken } = claim;
-  const values = [consumer, id, source, aggregate, seq, `${startAtOne}`, hash];
-  const shared = `$1::text, $2::text, $3::text, null, $4::text, $5::text::bigint,
-    $6::text::boolean, decode($7::text, 'hex')`;
-  if (!origin) return [`select postrider.inbox_claim(${shared}) as verdict from ${from}`, values];
-  const call = `postrider.inbox_claim_from($8::text, ${origin.isSerial}, ${shared}${taken ? ', $9::text::bigint' : ''})`;
-  return [`select ${call} as verdict from ${from}`, [...values, origin.queue, ...(taken ? [taken] : [])]];
-}
-
-/** Adds one character to a setting for each claim. A rollback to a savepoint undoes both. */
-const COUNT_CLAIM =
-  "set_config('postrider.claims', concat(current_setting('postrider.claims', true), '.'), true) <> ''";
-
-/** Prepares the claims of one consumer. Each is made only when it is fetched from `postrider_claims`. */
-export function declareClaims(claims: Claim[]): Statement {
-  const first = claims[0] as Claim;
-  const { queue, isSerial } = first.origin as Origin;
-  const rows = claims.map(({ id, hash, aggregate, seq }) => ({ id, hash, aggregate, seq }));
+/** Claims a message in the application's transaction, at any isolation level, and returns the verdict. */
+export function claimStatement({ consumer, id, source, aggregate, seq, startAtOne, hash }: Claim): Statement {
   return [
-    `declare postrider_claims no scroll cursor for
-     select postrider.inbox_claim_from($4::text, ${isSerial}, $1::text, id, $2::text, null, aggregate, seq,
-       ${first.startAtOne}, decode(hash, 'hex')) as verdict
-     from json_to_recordset($3::text::json) as message (id text, hash text, aggregate text, seq bigint)
-     where ${COUNT_CLAIM}`,
-    [first.consumer, first.source, JSON.stringify(rows), queue],
+    `select postrider.inbox_claim($1::text, $2::text, $3::text, null, $4::text, $5::text::bigint,
+      $6::text::boolean, decode($7::text, 'hex')) as verdict from set_config('postrider.any_isolation', 'on', true)`,
+    [consumer, id, source, aggregate, seq, `${startAtOne}`, hash],
   ];
 }
 
 /**
- * Fails if a handler has undone a claim, by rolling back to a savepoint of an earlier handler. The check passes if a
- * handler has ended the whole transaction, because the guard reports that.
+ * Sets the limits and the guard of a handler's transaction, and claims its first message. It returns the verdict and
+ * the ticket.
+ *
+ * @param takeTurn Whether to wait for the other batches of this consumer that take turns, in any process.
  */
-export function checkClaims(fetched: number): Statement {
+export function claimFirst(claim: Claim, { statementMs, handlerMs }: Limits, takeTurn: boolean): Statement {
+  const { queue, isSerial } = claim.origin as Origin;
+  const { consumer, source, startAtOne, id, hash, aggregate, seq, taken = null } = claim;
+  const idleMs = handlerMs + SERVER_GRACE_MS;
   return [
-    `select count(current_setting('postrider: a handler has rolled back the claim of a message'))::text
-     from pg_cursors where name = 'postrider_claims'
-     and length(current_setting('postrider.claims', true)) <> ${fetched}`,
+    `select postrider.inbox_claim_guarded($1::text, ${isSerial}, $2::text, $3::text, ${startAtOne}, $4::text, $5::text,
+      $6::text, $7::text::bigint, $8::text::bigint, ${takeTurn}, ${statementMs}, ${statementMs}, ${idleMs})`,
+    [queue, consumer, source, id, hash, aggregate, seq, taken],
+  ];
+}
+
+/** Claims the other messages of a batch, up to the first that cannot be handled now, and returns their verdicts. */
+export function claimOthers(claims: Claim[]): Statement {
+  const { origin, consumer, source, startAtOne } = claims[0] as Claim;
+  const { queue, isSerial } = origin as Origin;
+  const messages = claims.map(({ id, hash, aggregate, seq }) => ({ id, hash, aggregate, seq }));
+  return [
+    `select postrider.inbox_claim_batch($1::text, ${isSerial}, $2::text, $3::text, ${startAtOne}, $4::text)`,
+    [queue, consumer, source, JSON.stringify(messages)],
   ];
 }
 
@@ -161,5 +148,5 @@ export function validId(message: Message): string {
 }
 
 export function hash({ body }: Message): string {
-  return createHash('sha256').update(body).digest('hex');
+  return digest('sha256', body);
 }

@@ -4,9 +4,9 @@ import { interval, type Statement } from '../database/sql';
 import type { Calls } from '../deadlines/calls';
 import { describe } from '../model/errors';
 import type { Inbox } from '../model/message';
-import { aggregateOf, positionOf, SUPPORTED_INBOX, storable, usableId } from './claims';
+import { aggregateOf, positionOf, storable, usableId } from './claims';
 import { Job, type Taken } from './job';
-import { decodeMessage } from './properties';
+import { decodeMessage, encodeProperties } from './properties';
 import type { Kind, Result } from './result';
 import { Store } from './store';
 
@@ -17,10 +17,12 @@ const DEFER = `select postrider.inbox_defer($1::text, $2::text, decode($3::text,
   decode($4::text, 'base64'), $5::text::interval, $6::text, $7::text, $8::text, $9::text, $10::text,
   $11::text::bigint) from set_config('postrider.may_hold', 'on', true)`;
 
+/** The server resolves the last name when it parses the query, so no attempt starts on an inbox that is too old. */
 const TAKE = `select json_build_object('verdict', verdict, 'bookmark', bookmark, 'number', number::text,
     'attempt', attempt::text, 'source', source, 'id', message_id, 'aggregate', aggregate, 'seq', seq::text,
     'properties', encode(properties, 'base64'), 'body', encode(body, 'base64'))::text
-  from postrider.inbox_take($1::text, $2::text, $3::text::boolean, $4::text) ${SUPPORTED_INBOX}`;
+  from postrider.inbox_take($1::text, $2::text, $3::text::boolean, $4::text)
+  where 'postrider.inbox_claim_guarded'::regproc is not null`;
 
 const SETTLE = `select postrider.inbox_settle($1::text::bigint, $2::text::bigint, $3::text::interval, $4::text,
   $5::text) from set_config('postrider.serial', $6::text, true)`;
@@ -101,7 +103,7 @@ export class Deferrals<T> extends Store<T> {
   /** Stores a delivery. */
   private defer(job: Job, text: string): Promise<string> {
     const { message, step } = job;
-    const content = [message.body, job.properties].map((it) => Buffer.from(it).toString('base64'));
+    const content = [message.body, encodeProperties(message)].map((it) => Buffer.from(it).toString('base64'));
     const seq = positionOf(this.inbox, message)?.seq ?? null;
     const defer = (error: string, id = usableId(message), aggregate = aggregateOf(message)): Statement => [
       DEFER,

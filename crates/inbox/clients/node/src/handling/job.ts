@@ -3,7 +3,6 @@
 import type { Delivered, Message, Outcome, Properties } from '../model/message';
 import { withOriginalRoute } from '../model/route';
 import { History, type Step } from './policy';
-import { encodeProperties } from './properties';
 import type { Result } from './result';
 
 /** An attempt that `inbox_take` has started. */
@@ -38,15 +37,13 @@ export class Job {
   started = 0;
   /** Its subscription has ended, so RabbitMQ delivers the message again. */
   returned = false;
-  /** A transaction has reached the job before, so it does not join a batch. */
+  /** The job has had an attempt, or may have made a batch fail, so it does not join a batch. */
   tried = false;
 
   // The store remembers what it has written, which saves round trips.
   /** The inbox has a note that an attempt has started. */
   noted = false;
   hasBaseline = false;
-
-  private encoded?: string;
 
   constructor(
     message: Message & Properties,
@@ -68,12 +65,6 @@ export class Job {
   /** Whether the next step is an attempt beside which no other handler may run. */
   get alone(): boolean {
     return this.history.alone && this.step.action === 'wait';
-  }
-
-  /** Everything but the body, in the form in which it is stored. */
-  get properties(): string {
-    this.encoded ??= encodeProperties(this.message);
-    return this.encoded;
   }
 
   /** What a processor returns for a job that is done. */

@@ -4,7 +4,6 @@
  */
 
 import { inspect } from 'node:util';
-import { wellFormed } from '../model/errors';
 import type { Delivered } from '../model/message';
 
 /** The stored name, the field of the message, and its type. */
@@ -32,20 +31,30 @@ const INTEGERS = ['int8', 'uint8', 'int16', 'uint16', 'int32', 'uint32', 'int64'
 /** Deeper values are stored as text, so that no header can overflow the stack. */
 const DEPTH_MAX = 100;
 
+type Field = (typeof FIELDS)[number];
 type Members = Record<string, unknown>;
 type Tagged = [tag: string, value: unknown];
 
 export function encodeProperties(message: Delivered): string {
   const stored: Members = {};
   for (const [name, field, type] of FIELDS) {
-    const value: unknown = (message as Delivered & { clusterId?: string })[field];
-    if (value == null || (value === '' && (field === 'id' || field === 'type'))) continue;
-    if (type === 'string') stored[name] = asText(value);
-    else if (type === 'boolean') stored[name] = Boolean(value);
-    else if (Number.isInteger(value)) stored[name] = value;
+    const value = encodeField(message, field, type);
+    if (value !== '' || (field !== 'id' && field !== 'type')) stored[name] = value;
   }
   stored.headers = encodeTable(message.headers, []);
   return JSON.stringify(stored);
+}
+
+/** Returns the message that a retry would get from the stored form. It shares nothing with the original. */
+export function copyMessage(message: Delivered): Delivered {
+  const copy: Members = { id: '', type: '' };
+  for (const [, field, type] of FIELDS) {
+    const value = encodeField(message, field, type);
+    if (value !== undefined) copy[field] = value;
+  }
+  copy.headers = decodeTable(encodeTable(message.headers, []));
+  copy.body = Buffer.from(message.body);
+  return copy as Members & Delivered;
 }
 
 /** Throws if the properties are malformed. */
@@ -62,16 +71,26 @@ export function decodeMessage(properties: string, body: Buffer): Delivered {
   return { id: '', type: '', ...fields, headers: decodeTable(stored.headers ?? []), body };
 }
 
+/** Returns undefined for a field that is not stored. */
+function encodeField(message: Delivered & { clusterId?: string }, field: Field[1], type: Field[2]): unknown {
+  const value: unknown = message[field];
+  if (value == null) return undefined;
+  if (type === 'string') return asText(value);
+  if (type === 'boolean') return Boolean(value);
+  return Number.isInteger(value) ? value : undefined;
+}
+
 function asText(value: unknown): string {
+  if (typeof value === 'string') return value.toWellFormed();
   if (value instanceof Date) return `${value.toJSON()}`;
   const hasText = typeof (value as Members).toString === 'function' && !Array.isArray(value);
-  return wellFormed(hasText ? String(value) : inspect(value));
+  return (hasText ? String(value) : inspect(value)).toWellFormed();
 }
 
 function encodeTable(table: object, parents: unknown[]): [string, Tagged][] {
   return Object.entries(table)
     .filter(([, value]) => value !== undefined)
-    .map(([name, value]) => [wellFormed(name), encodeValue(value, parents)]);
+    .map(([name, value]) => [name.toWellFormed(), encodeValue(value, parents)]);
 }
 
 function encodeValue(value: unknown, parents: unknown[]): Tagged {

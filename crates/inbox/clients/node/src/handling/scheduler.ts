@@ -8,7 +8,7 @@ export interface SchedulerOptions {
   workers?: number;
   /** How many messages may share a transaction. Default: 1. */
   batchSize?: number;
-  /** How long a message waits for its batch to fill. Default: 10. */
+  /** How long a message waits for its batch to fill. Default: 0. */
   batchWaitMs?: number;
   /** How many unacknowledged messages RabbitMQ may deliver. Default: 64. */
   prefetch?: number;
@@ -37,7 +37,7 @@ export class Scheduler<J extends Job> {
   private pausedUntil = 0;
 
   constructor(options: SchedulerOptions) {
-    const { workers = 1, batchSize = 1, batchWaitMs = 10, prefetch } = options;
+    const { workers = 1, batchSize = 1, batchWaitMs = 0, prefetch } = options;
     if (!(workers >= 1 && batchSize >= 1 && batchWaitMs >= 0 && batchWaitMs <= 3_600_000)) {
       throw new TypeError('workers and batchSize must be at least 1, and batchWaitMs between 0 and an hour');
     }

@@ -1,26 +1,29 @@
 /** The statements of one inbox transaction: the claims, the handlers and the commit. */
 
-import { isConflict } from '../database/errors';
+import { isConflict, isConnectionError, isIdleTimeout } from '../database/errors';
 import { fetch, Pipelined, type Queryable } from '../database/sql';
 import { LimitError, type Watch } from '../deadlines/watch';
 import { describeFailure, PoisonError, sqlstate } from '../model/errors';
 import type { Outcome } from '../model/message';
-import { type Claim, checkClaims, declareClaims } from './claims';
+import { type Claim, claimOthers } from './claims';
 import type { Job } from './job';
 import type { Result } from './result';
 
-// A commit runs the query of a held cursor, and this one fails. The cursor and the savepoint exist only in the
-// library's transaction, so they also reveal that a handler has replaced it.
-export const GUARD = [
-  "declare postrider_guard cursor with hold for select current_setting('postrider: a handler must not commit')",
-  'savepoint postrider_guard',
-];
+// The first claim declares a held cursor whose query fails if a commit runs it. The cursor and the savepoint exist
+// only in the library's transaction, so they also reveal that a handler has replaced it.
+export const SAVEPOINT = 'savepoint postrider_guard';
 const CHECK_GUARD = 'move 0 in postrider_guard';
 const RELEASE_GUARD = 'close postrider_guard';
 const EXAMINE = 'rollback to savepoint postrider_guard';
 
-/** Like the guard, the cursor exists only in the library's transaction, so this claim cannot commit by itself. */
-const CLAIM_NEXT = 'fetch postrider_claims';
+/**
+ * Fails if a handler has ended the transaction, so that the next one would write outside it, or has rolled back to a
+ * savepoint of an earlier handler. The claim of the batch declares this cursor.
+ */
+const CHECK_BATCH = 'move postrider_batch';
+
+/** The server's idle timeout runs from the last statement, so skipped checks use up its margin over the time limit. */
+const UNCHECKED_MS = 100;
 
 /** The SQLSTATEs for a missing cursor, a missing savepoint and a missing transaction. */
 const GONE = ['34000', '3B001', '25P01'];
@@ -36,10 +39,12 @@ type State = 'open' | 'ended' | 'lost';
 
 /** What has happened in one transaction. Each field is set at the moment that it describes. */
 export class TransactionRecord {
-  /** Whether it was set up by `postrider.inbox_guard`, which cannot set a savepoint. */
-  oneCall = false;
+  /** Only the library's own connections set the guard's savepoint. */
+  hasSavepoint = false;
   /** The jobs that it has claimed, with their results if it commits. */
   claimed: [Job, Result][] = [];
+  /** How many of those jobs have had their turn. */
+  reached = 1;
   /** Whom an error of the library's next statement or of the commit concerns. */
   suspect: 'database' | 'handler' | 'batch' = 'database';
   /** The job whose handler has failed, with its result. */
@@ -65,7 +70,7 @@ export class TransactionRecord {
   start(job: Job, verdict: Outcome): void {
     this.claimed = [[job, { kind: verdict }]];
     [this.suspect, this.failure, this.wasEnded] = ['database', undefined, false];
-    [this.failedByItself, this.handlers] = [false, 0];
+    [this.failedByItself, this.handlers, this.reached] = [false, 0, 1];
   }
 
   /** Records an error of the handler or the commit. */
@@ -86,70 +91,80 @@ function classify(error: unknown, state: State): Result {
 }
 
 /**
- * Handles the first job, which has been claimed, and then claims and handles one job after another.
+ * Claims the jobs behind the first, which has been claimed, and handles one after another.
  *
- * The batch ends early at a shutdown, or before a message that cannot be handled now. The work done until then
- * is committed. After a handler's failure, this sets `record.failure` and throws `ROLLBACK`.
+ * The batch ends before a message that cannot be handled now. A shutdown before the last handler throws `ROLLBACK`,
+ * because a claim must not commit without its work. After a handler's failure, this also sets `record.failure`.
+ *
+ * @param handle Returns whether the handler has sent only plain statements.
  */
 export async function handleAll(
   watch: Watch,
   jobs: Job[],
   claimOf: (job: Job) => Claim,
-  handle: (job: Job) => Promise<unknown>,
+  handle: (job: Job) => Promise<boolean>,
   record: TransactionRecord,
   signal?: AbortSignal,
 ): Promise<void> {
   const sql = watch.sql as Queryable;
-  let inHandler = false;
-  let fetched = 0;
+  if (jobs.length > 1) await claimBatch(watch, jobs, claimOf, record);
+  const isBatch = record.claimed.length > 1;
+  let isBlamed = false;
+  let checkedAt = performance.now();
   try {
-    for (const job of jobs.slice(0, 1 + (await prepareClaims(watch, jobs.slice(1), claimOf, record)))) {
-      if (job !== jobs[0]) {
-        if (signal?.aborted) break;
-        job.tried = true;
-        const verdict = await watch.fetch([CLAIM_NEXT]);
-        fetched += 1;
-        if (verdict === 'early' || verdict === 'mismatch' || verdict === 'defer') break;
-        record.claimed.push([job, { kind: verdict as Outcome }]);
-      }
-      if (record.claimed.at(-1)?.[1].kind === 'process') {
-        inHandler = true;
-        await callHandler(watch, job, handle, record);
-        inHandler = false;
-        if (record.suspect === 'database') record.suspect = 'handler';
-      }
+    for (const [index, [job, { kind }]] of record.claimed.entries()) {
+      [job.tried, record.reached] = [true, index + 1];
+      if (kind !== 'process') continue;
+      if (index > 0 && signal?.aborted) throw ROLLBACK;
+      isBlamed = true;
+      const isPlain = await callHandler(watch, job, handle, record);
+      isBlamed = false;
+      if (record.suspect === 'database') record.suspect = 'handler';
+      if (!isBatch) continue;
+      const isHarmless = isPlain && sql instanceof Pipelined && sql.isIdleInTransaction;
+      if (isHarmless && performance.now() - checkedAt < UNCHECKED_MS) continue;
+      await watch.fetch([CHECK_BATCH]).catch((error) => {
+        isBlamed = isBroken(error) || isConnectionError(error) || isIdleTimeout(error);
+        throw error;
+      });
+      checkedAt = performance.now();
     }
-    if (fetched > 0) await watch.fetch(checkClaims(fetched));
     if (record.claimed.every(([, { kind }]) => kind === 'duplicate')) watch.proof.waiveForDuplicates();
     watch.proceed('commit');
     await (sql instanceof Pipelined ? sql.commitAfter(RELEASE_GUARD) : watch.fetch([RELEASE_GUARD]));
   } catch (cause) {
     // No connection is left to examine.
     if (cause === ROLLBACK || watch.failure) throw cause;
-    // The statement after a handler fails like this if the handler has broken or ended the transaction.
-    const blamed = inHandler || ['', '25P02', '34000'].includes(sqlstate(cause));
-    const [job, { kind }] = record.claimed.at(-1) as [Job, Result];
-    if (!blamed || kind !== 'process') throw cause;
+    // A single message has no check, so the end of the transaction is the statement after its handler.
+    isBlamed ||= !isBatch && isBroken(cause);
+    const [job, { kind }] = record.claimed[record.reached - 1] as [Job, Result];
+    if (!isBlamed || kind !== 'process') throw cause;
     watch.begin('library');
     // If the handler has failed, any other error is a fault of the cleanup.
     const error = record.failure ? record.failure[1].error : cause;
-    record.fail(job, error, await examine(sql, record.oneCall, error));
+    record.fail(job, error, await examine(sql, record.hasSavepoint, error));
     throw ROLLBACK;
   }
+}
+
+/** The statement after a handler fails like this if the handler has broken or ended the transaction. */
+function isBroken(error: unknown): boolean {
+  return ['', '25P02', '34000'].includes(sqlstate(error));
 }
 
 /** If the handler leaves its connection unusable, this closes that, records the failure and throws `ROLLBACK`. */
 async function callHandler(
   watch: Watch,
   job: Job,
-  handle: (job: Job) => Promise<unknown>,
+  handle: (job: Job) => Promise<boolean>,
   record: TransactionRecord,
-): Promise<void> {
+): Promise<boolean> {
+  let isPlain = false;
   record.handlers += 1;
   record.lastCalled = job;
   const isLeftOpen = await watch.handle(async () => {
     try {
-      await handle(job);
+      isPlain = await handle(job);
     } catch (error) {
       record.failedByItself = !watch.failure;
       record.fail(job, error, 'lost'); // This stands if the watchdog has to end one of the next waits.
@@ -163,32 +178,36 @@ async function callHandler(
     throw ROLLBACK;
   }
   if (failure) throw failure.error;
+  return isPlain;
 }
 
-/** Prepares the claims of the jobs before the first that cannot be claimed, and returns their number. */
-async function prepareClaims(
+/** Claims the jobs behind the first in one statement, up to the first that cannot be handled now. */
+async function claimBatch(
   watch: Watch,
-  jobs: Job[],
+  [, ...others]: Job[],
   claimOf: (job: Job) => Claim,
   record: TransactionRecord,
-): Promise<number> {
+): Promise<void> {
   const claims: Claim[] = [];
   try {
-    for (const job of jobs) claims.push(claimOf(job));
+    for (const job of others) claims.push(claimOf(job));
   } catch {
     // The error is reported when that message is the first of a transaction.
   }
-  if (jobs[0] && claims.length > 0) {
-    record.suspect = 'batch';
-    jobs[0].tried = true; // If the batch fails from here on, the scheduler does not form the same one again.
-    await watch.fetch(declareClaims(claims));
+  if (claims.length === 0) return;
+  record.suspect = 'batch';
+  const verdicts = await watch.fetch(claimOthers(claims)).catch((error) => {
+    for (const job of others.slice(0, claims.length)) job.tried = true;
+    throw error;
+  });
+  for (const [index, verdict] of (verdicts ? verdicts.split(' ') : []).entries()) {
+    record.claimed.push([others[index] as Job, { kind: verdict as Outcome }]);
   }
-  return claims.length;
 }
 
-async function examine(sql: Queryable, oneCall: boolean, failure: unknown): Promise<State> {
+async function examine(sql: Queryable, hasSavepoint: boolean, failure: unknown): Promise<State> {
   try {
-    await fetch(sql, [oneCall ? CHECK_GUARD : EXAMINE]);
+    await fetch(sql, [hasSavepoint ? EXAMINE : CHECK_GUARD]);
     return 'open';
   } catch (error) {
     // An aborted transaction without the savepoint cannot be examined, so its error has to tell.

@@ -72,11 +72,6 @@ export function stackOf(error: unknown, depth = 0): string {
   return [own, ...stacks].join('\nCaused by: ');
 }
 
-/** Replaces unpaired surrogates, as encoding to UTF-8 does. */
-export function wellFormed(text: string): string {
-  return text.replace(/\p{Surrogate}/gu, '\uFFFD');
-}
-
 export function unexpected(expected: string, value: unknown): TypeError {
   return new TypeError(`expected ${expected}, got ${value == null ? value : value.constructor?.name}`);
 }

@@ -25,9 +25,15 @@ export interface Properties {
   appId?: string;
 }
 
-/** A message as a handler receives it. */
+/**
+ * A message as a handler receives it. Each attempt gets its own copy, with these fields only.
+ *
+ * Headers have the values that amqplib decodes. A header of another type that you pass to a `Processor`, such as a
+ * `Date`, arrives as a string.
+ */
 export type Delivered = Required<Message> & Properties;
 
+/** Whether a message was handled now, was handled before, or has a sequence number that was already passed. */
 export type Outcome = 'process' | 'duplicate' | 'stale';
 
 /** A consumer name with options. Functions that take an `Inbox` also accept the bare name. */

@@ -11,7 +11,10 @@ export interface AttemptOptions extends RetryOptions {
   handlerTimeoutMs?: number;
   /** The time limit of each SQL statement, or 0 for that of the handler. Default: 30,000. */
   statementTimeoutMs?: number;
-  /** Names the queue in metrics and spans. A `Processor` runs the retries that were stored under this name. */
+  /**
+   * Names the queue in metrics and spans. A `Processor` runs the retries that were stored under this name.
+   * Default: the inbox's source.
+   */
   queue?: string;
   /** Receives the outcome and the duration of each attempt. */
   onOutcome?(message: Message & Properties, outcome: AnyOutcome, ms: number): void;

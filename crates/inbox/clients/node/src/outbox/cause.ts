@@ -14,12 +14,12 @@ export function currentCause(): Cause {
   return storage.getStore() ?? {};
 }
 
-export async function causedBy({ id, correlationId }: Delivered, handle: () => unknown): Promise<void> {
+export async function causedBy<R>({ id, correlationId }: Delivered, handle: () => Promise<R>): Promise<R> {
   // PostgreSQL cannot store a NUL, so such an id would make every `emit` of the handler fail.
   const storable = correlationId && !`${correlationId}`.includes('\0');
   const cause: Cause = { correlationId: storable ? correlationId : undefined, causationId: id };
   try {
-    await storage.run(cause, handle);
+    return await storage.run(cause, handle);
   } finally {
     // Timers and sockets that the handler has created keep its context after it has returned.
     cause.correlationId = cause.causationId = undefined;

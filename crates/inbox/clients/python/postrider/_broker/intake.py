@@ -99,11 +99,12 @@ class Intake:
             if_unattended,
         )
 
-    def _receive(self, item: Job | Exception) -> None:
-        if isinstance(item, Job):
-            if item.message.redelivered:
-                self._handover.note_redelivery()
-            self._scheduler.add(item)
+    def _receive(self, item: list[Job] | Exception) -> None:
+        if isinstance(item, list):
+            for job in item:
+                if job.message.redelivered:
+                    self._handover.note_redelivery()
+                self._scheduler.add(job)
             return
         self.subscription = None
         self._scheduler.end_subscription()

@@ -7,9 +7,8 @@ import time
 import warnings
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 import pika
 from pika.exceptions import AMQPError, ChannelClosedByBroker
@@ -34,8 +33,7 @@ _DEADLINE = 35
 _DEPARTURE = 1
 
 
-@dataclass(frozen=True)
-class Delivery:
+class Delivery(NamedTuple):
     method: Basic.Deliver
     properties: BasicProperties
 
@@ -76,7 +74,7 @@ class Queue:
 class Subscription:
     """Consumes on a background thread, so that heartbeats continue while a handler runs.
 
-    The thread passes each delivery to `receive`, and finally the error that ended the subscription. It calls
+    The thread passes the deliveries to `receive`, and finally the error that ended the subscription. It calls
     `check` several times a second with a function that counts the queue's consumers, and `check` can end the
     subscription by raising. With `if_unattended`, it subscribes only if the queue has no consumer.
     """
@@ -85,7 +83,7 @@ class Subscription:
         self,
         queue: Queue,
         spare: int,
-        receive: Callable[[Job | Exception], object],
+        receive: Callable[[list[Job] | Exception], object],
         status: Status,
         check: Callable[[Count], None],
         if_unattended: bool,
@@ -97,6 +95,7 @@ class Subscription:
         self._queue = queue
         self._status = status
         self._receive = receive
+        self._arrived: list[Job] = []
         self._closing = threading.Event()
         self._channel: Any = None
         self._thread = threading.Thread(target=self._run, name="postrider-amqp", daemon=True)
@@ -158,22 +157,6 @@ class Subscription:
 
     def _consume(self, connection: pika.BlockingConnection, arguments: dict[str, Any]) -> bool:
         """Returns false if the broker refuses the arguments, as RabbitMQ 4.3 does for a classic queue."""
-
-        def on_message(_: object, method: Any, properties: BasicProperties, body: bytes) -> None:
-            message = Message(
-                _text(properties.message_id),
-                body,
-                _text(properties.type),
-                dict[Any, Any](properties.headers or {}),
-                method.redelivered,
-                method.exchange,
-                method.routing_key,
-                **{name: getattr(properties, name) for name in stored_properties.OPTIONAL},
-            )
-            with self._lock:
-                self._acknowledgements.deliver(method.delivery_tag, method.consumer_tag)
-            self._receive(Job(with_original_route(message), Delivery(method, properties)))
-
         deadline, partitions = _start_deadline(connection), self._queue.partitions
         if self._if_unattended and partitions.count_consumers(connection) != 0:
             raise LeftError(LEFT)
@@ -183,7 +166,7 @@ class Subscription:
         channel.basic_qos(prefetch_count=self._queue.prefetch)
         try:
             for name, priority in partitions.subscriptions.items():
-                channel.basic_consume(name, on_message, arguments=arguments | priority)
+                channel.basic_consume(name, self._on_message, arguments=arguments | priority)
         except ChannelClosedByBroker as error:
             if arguments and error.reply_code == PRECONDITION_FAILED:
                 return False
@@ -195,7 +178,7 @@ class Subscription:
         while not self._closing.is_set():
             if (remaining := self._acknowledgements.due - time.monotonic()) <= 0:
                 self._send()
-            connection.process_data_events(time_limit=max(0, min(remaining, LONGEST_WAIT)))
+            self._read(connection, max(0, min(remaining, LONGEST_WAIT)))
             if not channel.is_open or len(channel.consumer_tags) < len(partitions.subscriptions):
                 raise ConnectionError("RabbitMQ closed the channel or cancelled the consumer")
             self._check(partial(self._count_consumers, connection))
@@ -205,11 +188,35 @@ class Subscription:
         channel.basic_qos(prefetch_count=self._queue.prefetch)
         return True
 
+    def _on_message(self, _: object, method: Any, properties: BasicProperties, body: bytes) -> None:
+        message = Message(
+            _text(properties.message_id),
+            body,
+            _text(properties.type),
+            dict(properties.headers or {}),
+            method.redelivered,
+            method.exchange,
+            method.routing_key,
+            **{name: getattr(properties, name) for name in stored_properties.OPTIONAL},
+        )
+        self._arrived.append(Job(with_original_route(message), Delivery(method, properties)))
+
+    def _read(self, connection: pika.BlockingConnection, seconds: float) -> None:
+        """Passes on all that has arrived at once, so that a worker wakes once and finds a whole batch."""
+        connection.process_data_events(time_limit=seconds)
+        if jobs := self._arrived:
+            self._arrived = []
+            with self._lock:
+                for job in jobs:
+                    method = job.delivery.method
+                    self._acknowledgements.deliver(method.delivery_tag, method.consumer_tag)
+            self._receive(jobs)
+
     def _count_consumers(self, connection: pika.BlockingConnection, with_another: bool) -> int | None:
         deadline = _start_deadline(connection)
         count = self._queue.partitions.count_consumers(connection, with_another)
         connection._impl.ioloop.remove_timeout(deadline)
-        connection.process_data_events()  # The messages of a consumer that has just left may have arrived.
+        self._read(connection, 0)  # The messages of a consumer that has just left may have arrived.
         return count
 
 

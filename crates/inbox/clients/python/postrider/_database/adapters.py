@@ -1,6 +1,5 @@
 """The interface through which the library reaches a driver or an ORM, and its implementation for psycopg."""
 
-import os
 from collections.abc import Iterator, Sequence
 from contextlib import (
     AbstractAsyncContextManager,
@@ -20,7 +19,9 @@ from psycopg.rows import tuple_row
 
 from . import current, drivers, errors, sql
 from . import url as urls
+from .lending import Lent
 from .routing import in_one_message
+from .simple_query import simple_query
 
 
 @runtime_checkable
@@ -38,7 +39,11 @@ class Transaction(Protocol):
 
 
 class Database(Protocol):
-    """Opens transactions. Several threads use it at once."""
+    """Opens transactions. Several threads use it at once.
+
+    In an adapter of your own, set the driver's timeouts, including `tcp_user_timeout`. The library can end a
+    handler's or a commit's wait on a silent connection only if the handler receives a psycopg connection.
+    """
 
     def transaction(self) -> AbstractContextManager[Transaction]:
         """Commits at the end of the block, or rolls back after an exception."""
@@ -113,39 +118,7 @@ def as_transaction(connection: Any) -> Transaction:
     return _Borrowed(as_psycopg(connection, expected))
 
 
-#: What a handler's leftover thread or task is told.
-ATTEMPT_ENDED = "the transaction has ended: the handler has returned, so its connection can no longer be used"
-
-
-class Lent:
-    """A second object for an open psycopg connection, which stops working when its handler has returned.
-
-    Otherwise a thread or task that outlives the handler would write outside the transaction, or in that of
-    another message. psycopg does all I/O of a connection and its cursors in `wait`.
-    """
-
-    def __init__(self, connection: object) -> None:
-        vars(self).update(vars(connection))
-        self._returned = False
-        self._process = os.getpid()
-
-    def __del__(self, *_: object, **__: object) -> None:
-        """The connection stays open, so psycopg's warning about that does not apply."""
-
-    def _take_back(self) -> None:
-        self._returned = True
-        # The garbage collector can close a cursor on a thread that is holding the real connection's lock.
-        drivers.replace_lock(self)
-
-    def wait(self, *arguments: Any, **options: Any) -> Any:
-        if self._returned:
-            raise psycopg.InterfaceError(ATTEMPT_ENDED)
-        if self._process != os.getpid():
-            raise psycopg.InterfaceError("a forked process cannot use the handler's connection: open another")
-        return super().wait(*arguments, **options)  # type: ignore[misc]
-
-
-class _LentConnection(Lent, Connection[Any]):
+class _LentConnection(Lent, Connection[Any]):  # type: ignore[override]
     def close(self) -> None:
         if not self._returned:
             super().close()
@@ -181,16 +154,26 @@ class _Pipelined(_Borrowed):
     _accepts_commit = True
 
     def fetch(self, query: str, parameters: Sequence[object], setup: Sequence[str] = ()) -> Any:
-        return fetch_at_once(self._connection, query, parameters, ("begin", *setup) if setup else ())
+        connection, setup = self._connection, sql.with_begin(setup)
+        if sql.needs_binding(query, parameters):
+            return fetch_at_once(connection, query, parameters, setup)
+        with connection.lock:
+            return connection.wait(simple_query(connection, in_one_message(setup, query), parameters))
 
     @library_cleanup
-    @contextmanager
-    def for_handler(self) -> Iterator[Any]:
-        lent = _LentConnection(self._connection)
-        try:
-            yield lent
-        finally:
-            lent._take_back()
+    def for_handler(self) -> AbstractContextManager[Any]:
+        return _Loan(self._connection)
+
+
+class _Loan:
+    def __init__(self, connection: Connection[Any]) -> None:
+        self._lent = _LentConnection(connection)
+
+    def __enter__(self) -> Connection[Any]:
+        return self._lent
+
+    def __exit__(self, *_: object) -> None:
+        self._lent._take_back()
 
 
 def fetch_at_once(
@@ -198,19 +181,16 @@ def fetch_at_once(
 ) -> Any:
     """Like `Transaction.fetch`. Only a query with bound parameters needs a round trip of its own."""
     cursor: Cursor[Any] = ClientCursor(connection, row_factory=tuple_row)
-    if parameters and not isinstance(query, sql.Inline):
+    if sql.needs_binding(query, parameters):
         if setup:
             cursor.execute(";".join(setup))
         cursor = Cursor(connection, row_factory=tuple_row).execute(query, parameters, prepare=False)
     else:
-        cursor.execute(in_one_message(setup, query), parameters or None)
-    return cursor.fetchall()[0][0] if move_to_last_rows(cursor) else None
+        cursor.execute(in_one_message(setup, query), parameters or None).set_result(-1)
+    return cursor.fetchall()[0][0] if has_rows(cursor) else None
 
 
-def move_to_last_rows(cursor: Any) -> bool:
-    """Selects the result of the last statement, and returns whether that has rows."""
-    while cursor.nextset():
-        pass
+def has_rows(cursor: Any) -> bool:
     return bool(cursor.pgresult.ntuples)
 
 
@@ -235,7 +215,8 @@ class Pool:
         try:
             current.attach(connection)
             yield _Pipelined(connection)
-            connection.commit()
+            if connection.pgconn.transaction_status != TransactionStatus.IDLE:
+                connection.commit()
         except Exception as error:
             if isinstance(error, psycopg.Error) and not errors.is_conflict(error):
                 connection.close()  # After a failover, the same address may lead to another server.

@@ -38,7 +38,7 @@ async def close_if_left_busy(driver: Any) -> bool:
     Its next statement would wait for the driver's lock, even after a shutdown of the socket.
     """
     connection = _unwrap(driver)
-    if not isinstance(connection, psycopg.Connection | psycopg.AsyncConnection):
+    if not isinstance(connection, (psycopg.Connection, psycopg.AsyncConnection)):
         return False
     for _ in range(_BUSY_LOOKS):
         is_busy = connection.lock.locked() or connection.pgconn.transaction_status == TransactionStatus.ACTIVE

@@ -59,7 +59,7 @@ class Proof:
         self.ticket: str | None = None
 
     def take_ticket(self, answer: object) -> str:
-        """Splits the result of a query from `with_ticket`, and returns the query's own value."""
+        """Splits the result of `with_ticket` or `sql.claim_guarded`, and returns the query's own value."""
         value, _, ticket = str(answer or "").partition("@")
         self.ticket = ticket or None
         return value

@@ -23,31 +23,21 @@ class Inline(str):
     """
 
 
-# A commit runs the query of a held cursor, and this one fails. The cursor and the savepoint exist only in the
-# library's transaction, so they also reveal that a handler has replaced it.
-GUARD = [
-    "declare postrider_guard cursor with hold"
-    " for select current_setting('postrider: a handler must not commit')",
-    "savepoint postrider_guard",
-]
+def needs_binding(query: str, parameters: Sequence[object]) -> bool:
+    return bool(parameters) and not isinstance(query, Inline)
+
+
+# `inbox_claim_guarded` opens a cursor that makes a commit fail. The cursor and the savepoint exist only in
+# the library's transaction, so they also reveal that a handler has replaced it.
 CHECK_GUARD = "move 0 in postrider_guard"
 RELEASE_GUARD = "close postrider_guard"
 EXAMINE = "rollback to savepoint postrider_guard"
 
-#: A claim that selects from this is allowed at every isolation level.
-ANY_ISOLATION = "set_config('postrider.any_isolation', 'on', true)"
+#: Follows each handler of a batch. It fails if that handler has ended or aborted the transaction, or has
+#: rolled back to a savepoint of an earlier handler. `inbox_claim_batch` opens the cursor.
+CHECK_BATCH = "move postrider_batch"
 
-#: Refuses an inbox before version 12, which added this function. The server resolves the name when it parses
-#: a statement, so nothing runs on such an inbox.
-SUPPORTED_INBOX = "where 'postrider.inbox_rename_queue'::regproc is not null"
-
-#: Like the guard, the cursor exists only in the library's transaction, so this claim cannot commit by itself.
-CLAIM_NEXT = "fetch postrider_claims"
-
-#: Adds one character to a setting for each claim. A rollback to a savepoint undoes both.
-_COUNT_CLAIM = (
-    "set_config('postrider.claims', concat(current_setting('postrider.claims', true), '.'), true) <> ''"
-)
+_CLAIM_GUARDED = Inline(f"select postrider.inbox_claim_guarded({', '.join(['%s'] * 14)})")
 
 #: The server ends a session this long after the handler's time limit, so that a live client is first.
 _SERVER_DELAY_MS = 2000
@@ -57,31 +47,21 @@ FAIL = "select postrider.inbox_fail(%s, %s, %s, %s, source => %s)"
 EXTEND = "select postrider.inbox_extend(%s, %s, %s, %s, source => %s)"
 
 
+def role_overrides(limits: Limits) -> list[str]:
+    """Overrides the role's defaults that would apply to the claim itself."""
+    return ["set transaction read write", f"set local statement_timeout = {_timeout(limits)}"]
+
+
 def handler_setup(limits: Limits) -> list[str]:
-    """Overrides the role's defaults, locally so that a pooler can be used."""
-    return [
-        "set transaction read write",
-        f"select set_config('statement_timeout', '{_timeout(limits)}', true),"
-        f" set_config('lock_timeout', '0', true), {_handler_limits(limits)}",
-    ]
+    """Precedes `claim_guarded`, and overrides the role's defaults locally, so that a pooler can be used.
 
-
-def guard_call(limits: Limits) -> str:
-    """A source for `claim` that stands in for `handler_setup` and `GUARD`, except for the savepoint."""
-    return f"(select {_handler_limits(limits)} from postrider.inbox_guard(null, {_timeout(limits)})) as guard"
-
-
-def _handler_limits(limits: Limits) -> str:
-    """Makes the server end the session of a client that has frozen, vanished or closed its connection.
-
-    None of these settings ends a wait for a standby. Other systems than Linux refuse or log the last two.
+    An error after the savepoint reverts the settings of the claim, so the idle timeout is also set here.
     """
-    idle = math.ceil(limits.handler_timeout * 1000) + _SERVER_DELAY_MS
-    return (
-        f"set_config('idle_in_transaction_session_timeout', '{idle}', true),"
-        f" case when version() ~ 'linux' then concat(set_config('tcp_user_timeout', '{idle}', true),"
-        " set_config('client_connection_check_interval', '1000', true)) end"
-    )
+    return [
+        *role_overrides(limits),
+        f"set local idle_in_transaction_session_timeout = {_idle_timeout(limits)}",
+        "savepoint postrider_guard",
+    ]
 
 
 def call_setup(limits: Limits, idle_timeout: int, lock_timeout: int, needs_proof: bool) -> list[str]:
@@ -95,81 +75,71 @@ def call_setup(limits: Limits, idle_timeout: int, lock_timeout: int, needs_proof
     ]
 
 
-def take_turn(inbox: Inbox) -> str:
-    """Waits for the other batches of this consumer that have taken this lock, in any process."""
-    return f"select pg_advisory_xact_lock(1886352245, hashtext('{inbox.consumer.encode().hex()}'))::text"
+def with_begin(setup: Sequence[str]) -> Sequence[str]:
+    """Makes a setup begin its transaction. BEGIN can set the transaction's modes itself."""
+    if setup and setup[0].startswith("set transaction "):
+        return [setup[0].replace("set transaction", "begin"), *setup[1:]]
+    return setup and ["begin", *setup]
 
 
 class Origin(NamedTuple):
-    """The first two parameters of `inbox_claim_from`."""
+    """Where a loop or a processor gets its messages, and whether it has a single worker."""
 
     queue: str
     is_serial: bool
 
 
 class Claim(NamedTuple):
-    """The first seven fields are the parameters of `inbox_claim`."""
+    """The fields are the parameters of `inbox_claim_guarded` that follow the origin."""
 
     consumer: str
-    message_id: str
     source: str
+    start_at_one: bool
+    message_id: str
+    digest: str
     aggregate: str | None
     seq: int | None
-    start_at_one: bool
-    digest: str
-    #: None for the application's own claim, which does not wait behind deferred messages.
-    origin: Origin | None
     #: The number of the deferred message that is being retried.
     taken: int | None = None
 
 
-def claim_arguments(inbox: Inbox, message: Message, origin: Origin | None = None) -> Claim:
+def claim_arguments(inbox: Inbox, message: Message) -> Claim:
     """Raises `PoisonError` if the message cannot be claimed."""
     aggregate, seq = sequence(inbox, message)
-    if origin and seq is None:
+    if seq is None:
         aggregate = aggregate_text(message)
     digest = hashlib.sha256(message.body).hexdigest()
-    message_id = _valid_id(message)
-    return Claim(inbox.consumer, message_id, inbox.source, aggregate, seq, inbox.start_at_one, digest, origin)
+    return Claim(inbox.consumer, inbox.source, inbox.start_at_one, _valid_id(message), digest, aggregate, seq)
 
 
-def claim(arguments: Claim, source: str = ANY_ISOLATION) -> Statement:
-    """Claims a message and returns the verdict. `source` prepares the transaction for that."""
-    taken = [] if arguments.taken is None else [arguments.taken]
-    placeholders = "%s, %s, %s, null, %s, %s, %s, decode(%s, 'hex')" + ", %s" * len(taken)
-    query = f"select {_start_of_call(arguments)}{placeholders}) from {source}"
-    return Inline(query), [*(arguments.origin or ()), *arguments[:7], *taken]
+def claim(inbox: Inbox, message: Message) -> Statement:
+    """The application's own claim. It works at every isolation level, and ignores deferred messages."""
+    aggregate, seq = sequence(inbox, message)
+    digest = hashlib.sha256(message.body).hexdigest()
+    return (
+        Inline(
+            "select postrider.inbox_claim(%s, %s, %s, null, %s, %s, %s, decode(%s, 'hex'))"
+            " from set_config('postrider.any_isolation', 'on', true)"
+        ),
+        [inbox.consumer, _valid_id(message), inbox.source, aggregate, seq, inbox.start_at_one, digest],
+    )
 
 
-def declare_claims(inbox: Inbox, claims: Sequence[Claim]) -> Statement:
-    """Prepares claims. Each is made only when `CLAIM_NEXT` fetches it."""
-    origin = claims[0].origin or ()
+def claim_guarded(origin: Origin, arguments: Claim, take_turn: bool, limits: Limits) -> Statement:
+    """Prepares a handler's transaction and claims a message. Returns the verdict with a ticket."""
+    timeout = _timeout(limits)
+    return _CLAIM_GUARDED, [*origin, *arguments, take_turn, timeout, timeout, _idle_timeout(limits)]
+
+
+def claim_batch(origin: Origin, inbox: Inbox, claims: Sequence[Claim]) -> Statement:
+    """Claims messages up to the first that cannot be handled now. Returns verdicts, separated by spaces."""
     rows = [
-        {"id": it.message_id, "aggregate": it.aggregate, "seq": it.seq, "hash": it.digest} for it in claims
+        {"id": it.message_id, "hash": it.digest, "aggregate": it.aggregate, "seq": it.seq} for it in claims
     ]
     return (
-        "declare postrider_claims no scroll cursor for"
-        f" select {_start_of_call(claims[0])}%s, id, %s, null, aggregate, seq, %s, decode(hash, 'hex'))"
-        " from json_to_recordset(%s::text::json) as message (id text, aggregate text, seq bigint, hash text)"
-        f" where {_COUNT_CLAIM}",
+        "select postrider.inbox_claim_batch(%s, %s, %s, %s, %s, %s)",
         [*origin, inbox.consumer, inbox.source, inbox.start_at_one, json.dumps(rows, ensure_ascii=False)],
     )
-
-
-def check_claims(fetched: int) -> str:
-    """Fails if a handler has undone a claim, by rolling back to a savepoint of an earlier handler.
-
-    The check passes if a handler has ended the whole transaction, because the guard reports that.
-    """
-    return (
-        "select count(current_setting('postrider: a handler has rolled back the claim of a message'))::text"
-        " from pg_cursors where name = 'postrider_claims'"
-        f" and length(current_setting('postrider.claims', true)) <> {fetched}"
-    )
-
-
-def _start_of_call(arguments: Claim) -> str:
-    return "postrider.inbox_claim_from(%s, %s, " if arguments.origin else "postrider.inbox_claim("
 
 
 def begin(inbox: Inbox, message: Message, lease: timedelta) -> Statement:
@@ -213,7 +183,7 @@ def should_process(verdict: str) -> bool:
 
 
 def autocommits(connection: Connection[Any] | AsyncConnection[Any]) -> bool:
-    return connection.autocommit and connection.info.transaction_status == TransactionStatus.IDLE
+    return connection.autocommit and connection.pgconn.transaction_status == TransactionStatus.IDLE
 
 
 def require_transaction(autocommits: bool, function: str) -> None:
@@ -228,6 +198,10 @@ def require_no_transaction(connection: Connection[Any] | AsyncConnection[Any]) -
 
 def _timeout(limits: Limits) -> int:
     return math.ceil((limits.statement_timeout or limits.handler_timeout) * 1000)
+
+
+def _idle_timeout(limits: Limits) -> int:
+    return math.ceil(limits.handler_timeout * 1000) + _SERVER_DELAY_MS
 
 
 def _valid_id(message: Message) -> str:

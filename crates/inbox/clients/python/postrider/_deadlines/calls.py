@@ -6,7 +6,7 @@ from typing import Any
 
 from .._database import errors, sql
 from .._database.adapters import AsyncDatabase
-from .._database.proof import UnknownOutcomeError
+from .._database.proof import UnknownOutcomeError, with_ticket
 from .._model import Limits
 from .._telemetry.status import Status
 from .patrol import Patrol
@@ -57,7 +57,8 @@ class Calls:
                 setup = sql.call_setup(self.limits, self._idle_timeout, lock_timeout, needs_proof)
                 if not needs_proof:
                     return await watch.fetch(*statement, setup)
-                value = await watch.fetch_with_ticket(*statement, setup)
+                query, parameters = statement
+                value = await watch.fetch_with_ticket(with_ticket(query), parameters, setup)
                 await watch.finish()
                 return value
         except Exception as error:

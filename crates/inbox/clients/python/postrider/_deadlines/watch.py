@@ -2,12 +2,11 @@
 
 import threading
 import time
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Sequence
 from typing import Any
 
 from .._database.adapters import AsyncTransaction
-from .._database.proof import Ask, Proof, with_ticket
+from .._database.proof import Ask, Proof
 from .._database.routing import on_primary
 from .judge import Phase
 
@@ -75,24 +74,16 @@ class Watch:
     def restart_wait(self) -> None:
         self._waiting_since = self._clock.now
 
-    @contextmanager
-    def calling(self, on_timeout: Callable[[], None]) -> Iterator[None]:
-        """Surrounds a handler, and raises if that has exceeded its time limit.
-
-        `on_timeout` is called by the patrol if it notices that before the handler returns.
-        """
+    def begin_handler(self, on_timeout: Callable[[], None]) -> None:
         with self.lock:
             self.called_at, self._on_timeout = time.monotonic(), on_timeout
             self.begin("handler")
-        try:
-            yield
-        finally:
-            with self.lock:
-                self.has_timed_out |= time.monotonic() - self.called_at > self._handler_timeout
-                self._on_timeout = None
-                self.begin("library")
-        if self.has_timed_out:
-            raise TimeoutError
+
+    def end_handler(self) -> None:
+        with self.lock:
+            self.has_timed_out |= time.monotonic() - self.called_at > self._handler_timeout
+            self._on_timeout = None
+            self.begin("library")
 
     def time_out(self) -> None:
         self.has_timed_out = True
@@ -119,8 +110,8 @@ class Watch:
         return value
 
     async def fetch_with_ticket(self, query: str, parameters: Sequence[object], setup: Sequence[str]) -> Any:
-        """Runs the first query of a transaction whose commit has to be proven."""
-        value = self.proof.take_ticket(await self.fetch(with_ticket(query), parameters, setup))
+        """Runs the first query of a transaction whose commit has to be proven. Its value has a ticket."""
+        value = self.proof.take_ticket(await self.fetch(query, parameters, setup))
         self.ticket = self.proof.ticket
         if self._commits_itself:
             self.proof.ticket = None  # The answer to `finish` is the proof.
@@ -145,3 +136,22 @@ class Watch:
     def _commits_itself(self) -> bool:
         """Whether the connection is the library's own."""
         return getattr(self.transaction, "_accepts_commit", False)
+
+
+class TimeLimit:
+    """Surrounds a handler, and raises if that has exceeded its time limit.
+
+    `on_timeout` is called by the patrol if it notices that before the handler returns.
+    """
+
+    def __init__(self, watch: Watch, on_timeout: Callable[[], None]) -> None:
+        self._watch = watch
+        self._on_timeout = on_timeout
+
+    def __enter__(self) -> None:
+        self._watch.begin_handler(self._on_timeout)
+
+    def __exit__(self, _kind: object, error: BaseException | None, _traceback: object) -> None:
+        self._watch.end_handler()
+        if error is None and self._watch.has_timed_out:
+            raise TimeoutError

@@ -57,8 +57,8 @@ class Attempt:
             raise RollbackError
 
         job = Job(Message(str(uuid4()), b""))
-        claim = self._claim_of(job)._replace(origin=self.origin._replace(is_serial=False))
-        await self._transact(job, claim, Record(), roll_back, limits=limits)
+        origin = self.origin._replace(is_serial=False)
+        await self._transact(job, origin, self._claim_of(job), Record(), roll_back, limits=limits)
 
     async def run(
         self, jobs: list[Job], handler: AnyHandler, on_timeout: Callable[[tuple[Job, Result]], None]
@@ -72,7 +72,7 @@ class Attempt:
         for job in jobs:
             with suppress(PoisonError):
                 job.sequence = job.sequence or sql.sequence(self._inbox, job.message)
-        record = Record(self._calls.limits.handler_timeout, on_timeout)
+        record = Record(self._calls.limits.handler_timeout, on_timeout, reached=[first])
         try:
             results = await self._handle(jobs, handler, record)
         except Warning:
@@ -82,6 +82,8 @@ class Attempt:
             results = [(first, Result("contended", _CONTENDED) if is_contended else _before_handler(error))]
         if results and results[0][1].kind == "timed_out":
             return results  # The jobs may belong to another worker by now.
+        for job in [record.failure[0]] if record.failure else record.reached:
+            job.tried = True
         if len(jobs) > 1 and results and results[0][1].kind == "conflict":
             self._split(results[0][1].text, is_conflict=True)
         try:
@@ -89,7 +91,7 @@ class Attempt:
                 await self._notes.cancel(first)
         except Exception as error:
             results = [(first, _unavailable(error))]
-        seconds = (time.monotonic() - started) / sum(job.tried for job in jobs)
+        seconds = (time.monotonic() - started) / len(record.reached)
         for job in jobs:
             job.seconds = seconds
         return results
@@ -121,7 +123,7 @@ class Attempt:
 
         take_turn = len(jobs) > 1 and time.monotonic() < self._turns_until
         try:
-            if await self._transact(first, claim, record, work, take_turn):
+            if await self._transact(first, self.origin, claim, record, work, take_turn):
                 return record.claimed
         except Exception as error:
             is_outage = isinstance(error, DeadlineError | CrowdedError | UnknownOutcomeError)
@@ -148,7 +150,7 @@ class Attempt:
         return [record.failure]
 
     def _claim_of(self, job: Job) -> sql.Claim:
-        claim = sql.claim_arguments(self._inbox, job.message, self.origin)
+        claim = sql.claim_arguments(self._inbox, job.message)
         if not (taken := job.taken):
             return claim
         if taken.defect:
@@ -163,6 +165,7 @@ class Attempt:
     async def _transact(
         self,
         job: Job,
+        origin: sql.Origin,
         arguments: sql.Claim,
         record: Record,
         work: Callable[[Watch], Awaitable[None]],
@@ -171,19 +174,16 @@ class Attempt:
     ) -> bool:
         """Claims a message in a new transaction and calls `work`. Returns whether it committed."""
         calls, limits = self._calls, limits or self._calls.limits
+        claim, setup = sql.claim_guarded(origin, arguments, take_turn, limits), []
         try:
             async with calls.transaction() as watch:
                 # Such a driver needs a round trip for each statement of the setup.
-                record.one_call = getattr(watch.transaction, "_single_statements", False) and not (
-                    self._has_read_only_role or take_turn
-                )
-                if record.one_call:
-                    source, setup = sql.guard_call(limits), []
-                else:
-                    turn = [sql.take_turn(self._inbox)] if take_turn else []
-                    source = sql.ANY_ISOLATION
-                    setup = sql.handler_setup(limits) + turn + sql.GUARD
-                claim = sql.claim(arguments, f"{source} {sql.SUPPORTED_INBOX}")
+                record.one_call = getattr(watch.transaction, "_single_statements", False)
+                if not record.one_call:
+                    setup = sql.handler_setup(limits)
+                elif self._has_read_only_role or take_turn:
+                    # The wait for a turn can exceed the role's timeout.
+                    setup = sql.role_overrides(limits)
                 verdict = await watch.fetch_with_ticket(*claim, setup)
                 self._reporter.database_works()
                 if verdict == "defer":
@@ -195,16 +195,16 @@ class Attempt:
         except RollbackError:
             return False
         except Exception as error:
-            if record.claimed or not record.one_call or errors.sqlstate(error) != "25006":
+            if record.claimed or setup or not record.one_call or errors.sqlstate(error) != "25006":
                 raise
             # A standby causes the same error, and another setup does not help there.
             self._has_read_only_role = await calls.call((_READ_ONLY_ROLE, ()))
             if not self._has_read_only_role:
                 raise
-        return await self._transact(job, arguments, record, work, take_turn, limits)
+        return await self._transact(job, origin, arguments, record, work, take_turn, limits)
 
     def _split(self, text: str, is_conflict: bool) -> None:
-        """Deals with an error of a batch that costs no attempt. The jobs that it reached are now `tried`."""
+        """Deals with an error of a batch that costs no attempt. `run` marks the suspects as `tried`."""
         log.warning("a batch failed, so its messages are handled singly: %s", text)
         if is_conflict:
             # Concurrent batches that update the same rows would deadlock again and again.

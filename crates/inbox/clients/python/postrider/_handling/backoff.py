@@ -9,7 +9,7 @@ from .policy import doubling
 
 
 def jittered(seconds: float) -> float:
-    return seconds * random.uniform(0.8, 1.2)
+    return seconds and seconds * random.uniform(0.8, 1.2)
 
 
 def backoff(failures: int, longest: float) -> float:

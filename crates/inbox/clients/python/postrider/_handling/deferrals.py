@@ -20,7 +20,9 @@ _DEFER = (
 _TAKE = sql.Inline(
     "select json_build_array(verdict, bookmark, message_id, encode(properties, 'base64'),"
     " encode(body, 'base64'), number, attempt, source, aggregate, seq)::text"
-    f" from postrider.inbox_take(%s, %s, %s, %s) {sql.SUPPORTED_INBOX}"
+    " from postrider.inbox_take(%s, %s, %s, %s)"
+    # An older inbox cannot claim the retry. The server resolves this name first, so no attempt is counted.
+    " where 'postrider.inbox_claim_guarded'::regproc is not null"
 )
 _SETTLE = (
     "select postrider.inbox_settle(%s, %s, make_interval(secs => %s), %s, %s)"

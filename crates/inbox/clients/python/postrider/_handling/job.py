@@ -49,7 +49,7 @@ class Job:
         self.received = time.monotonic()
         self.running = False
         self.started = 0.0
-        #: A transaction has reached the job before, so it does not join a batch.
+        #: The job has had a result, or may have made a batch fail, so it does not join a batch.
         self.tried = False
         #: Its subscription has ended, so RabbitMQ delivers the message again.
         self.returned = False

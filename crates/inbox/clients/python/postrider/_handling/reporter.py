@@ -2,16 +2,15 @@
 
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from logging import DEBUG, ERROR, WARNING
 
 from .._database import errors, sql
 from .._model import Message, OnOutcome, asks_to_exit
-from .._outbox.cause import caused_by
 from .._redaction import redacted
 from .._telemetry import tracing
 from .._telemetry.log import log
-from .._telemetry.metrics import metrics_of
+from .._telemetry.metrics import HandlerCall, Metrics, metrics_of
 from .._telemetry.status import Status
 from .job import Job
 
@@ -23,6 +22,8 @@ _OUTCOME_COUNTERS = {
     "retry": "retries",
     "stopped": "stopped",
 }
+
+_NOTHING = nullcontext()
 
 _FULL = (
     "the deferred messages have reached their limit, so no delivery is handled:"
@@ -52,20 +53,12 @@ class Reporter:
         finally:
             self.status._set(self, "stopped", "the consumer has stopped")
 
-    @contextmanager
-    def handling(self, message: Message) -> Iterator[None]:
-        """Surrounds one call of a handler."""
-        is_traced = tracing.is_wanted(message)
-        span = tracing.span(self._consumer, self._queue, message) if is_traced else nullcontext()
-        started = time.monotonic()
-        self._count("in_progress")
-        try:
-            with span, caused_by(message):
-                yield
-        finally:
-            if self._metrics:
-                self._metrics.add("in_progress", -1)
-                self._metrics.time_handler(time.monotonic() - started)
+    def measuring(self) -> AbstractContextManager[None]:
+        """Surrounds one call of a handler, as does `span`."""
+        return HandlerCall(self._metrics) if self._metrics else _NOTHING
+
+    def span(self, message: Message) -> AbstractContextManager[None]:
+        return tracing.span(self._consumer, self._queue, message) if tracing.is_wanted(message) else _NOTHING
 
     def database_works(self) -> None:
         self.status._clear(self)
@@ -73,7 +66,8 @@ class Reporter:
     def report(self, job: Job) -> None:
         """Reports the job's last result, and the step that the policy has chosen."""
         self._update_status(job)
-        self._update_metrics(job)
+        if self._metrics:
+            self._update_metrics(self._metrics, job)
         self._log(job)
         if job.step.outcome and self._on_outcome:
             try:
@@ -95,18 +89,16 @@ class Reporter:
             self.status._clear(job)
         self.database_works()
 
-    def _update_metrics(self, job: Job) -> None:
+    def _update_metrics(self, metrics: Metrics, job: Job) -> None:
         kind = job.result.kind
-        self._count(_RESULT_COUNTERS.get(kind))
-        self._count(_OUTCOME_COUNTERS.get(job.step.outcome or ""))
+        if name := _RESULT_COUNTERS.get(kind):
+            metrics.add(name)
+        if name := _OUTCOME_COUNTERS.get(job.step.outcome or ""):
+            metrics.add(name)
         if kind in ("retrying", "blocked", "stopped") and not job.taken:
-            self._count("deferred")
+            metrics.add("deferred")
         if kind in ("failed", "poison") and errors.sqlstate(job.result.error) == "23505":
-            self._count("unique_violations")
-
-    def _count(self, name: str | None) -> None:
-        if name and self._metrics:
-            self._metrics.add(name)
+            metrics.add("unique_violations")
 
     def _log(self, job: Job) -> None:
         """A failure is logged when it has been stored, together with what has become of the message."""

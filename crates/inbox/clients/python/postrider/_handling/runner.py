@@ -92,7 +92,6 @@ class Runner:
         `holder` that has entered the gate, and leaves the gate itself.
         """
         job, exit_request = jobs[0], None
-        job.tried = True
         if job.step.action == "wait":
             results = await self._attempt_in_turn(jobs, relief, holder or object())
             if relief and relief.has_started:
@@ -112,7 +111,7 @@ class Runner:
 
     async def try_once(self, job: Job) -> Result:
         """Makes the single attempt of a test, which stores no message and counts no crash."""
-        job.tried = job.noted = True
+        job.noted = True
         ((_, result),) = await self.attempt.run([job], self._handler, lambda _: None)
         if result.kind in ("failed", "poison"):
             with suppress(Exception):
@@ -122,7 +121,7 @@ class Runner:
 
     def decide(self, job: Job, result: Result) -> None:
         """Asks the policy for the job's next step, and reports the result."""
-        job.result = result
+        job.result, job.tried = result, True
         job.step = self._policy.next(job.step, job.history, result)
         job.due = time.monotonic() + jittered(job.step.pause)
         self.reporter.report(job)

@@ -35,7 +35,7 @@ class Scheduler:
         self._paused_until = 0.0
 
     def add(self, job: Job) -> None:
-        kind, key = (job.message.headers.get(name) for name in ("aggregate_type", "aggregate_id"))
+        kind, key = job.message.headers.get("aggregate_type"), job.message.headers.get("aggregate_id")
         if kind is not None and key is not None:
             job.key = (str(kind), str(key))
         elif self.workers > 1:

@@ -2,6 +2,7 @@
 
 import asyncio
 import inspect
+import time
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -12,8 +13,10 @@ from psycopg import AsyncConnection, Connection
 
 from .._database import drivers, errors, sql
 from .._database.adapters import has_library_cleanup
-from .._deadlines.watch import Watch
+from .._database.lending import has_run_only_plain_statements
+from .._deadlines.watch import TimeLimit, Watch
 from .._model import Inbox, Message, PoisonError, asks_to_exit, detached, is_standard_exit
+from .._outbox.cause import CausedBy
 from .._redaction import describe_failure
 from .cleanup import HandlerError
 from .job import Job
@@ -38,6 +41,10 @@ _GONE = ("34000", "3B001", "25P01")
 #: The SQLSTATE with which the server enforces the handler's time limit.
 _IDLE_TIMEOUT = "25P03"
 
+#: The seconds for which a batch may omit its checks. A check restarts the server's idle timeout, which would
+#: otherwise add up the time of several handlers. That timeout exceeds a handler's limit by two seconds.
+_LONGEST_UNCHECKED = 1
+
 _ENDED = "the handler committed or rolled back, and may have written outside the transaction"
 _LEFT_OPEN = "the handler has left a result or a COPY open: finish or close it before you return"
 
@@ -54,10 +61,12 @@ class Record:
     handler_timeout: float = 0
     #: Called from the patrol with the failure of a handler that has timed out and is still running.
     on_timeout: Callable[[tuple[Job, Result]], None] = lambda _: None
-    #: Whether it was set up by `postrider.inbox_guard`, which cannot set a savepoint.
+    #: Whether it was set up by the claim alone, which cannot set a savepoint.
     one_call: bool = False
     #: The jobs that it has claimed, with their results if it commits.
     claimed: list[tuple[Job, Result]] = field(default_factory=list)
+    #: The jobs that may have caused an error so far. The last one's handler is the current one.
+    reached: list[Job] = field(default_factory=list)
     #: Whom an error of the library's next statement or of the commit concerns.
     suspect: Literal["database", "handler", "batch"] = "database"
     #: The job whose handler has failed, with its result.
@@ -117,31 +126,31 @@ async def handle_all(
     reporter: Reporter,
     origin: sql.Origin,
 ) -> None:
-    """Handles the first job, which has been claimed, and then claims and handles one job after another.
+    """Handles the first job, which has been claimed, and as many of the others as the inbox can claim now.
 
-    The batch ends early at a shutdown, or before a message that cannot be handled now. The work
-    done until then is committed. After a handler's failure, this sets `record.failure` and raises
-    `RollbackError`.
+    Raises `RollbackError` at a shutdown, because a claim must not commit without its handler. It also does
+    so after a handler's failure, for which it sets `record.failure`.
     """
-    in_handler, fetched, raised = False, 0, HandlerError(is_stopping)
+    if len(jobs) > 1:
+        await _claim_others(watch, inbox, jobs, record, origin)
+    is_batch, in_handler, raised = len(record.claimed) > 1, False, HandlerError(is_stopping)
+    # The job whose handler has been called, until the transaction is known to be intact.
+    unchecked: Job | None = None
+    check_at = time.monotonic() + _LONGEST_UNCHECKED
     try:
-        for job in jobs[: 1 + await _declare_claims(watch, inbox, jobs[1:], record, origin)]:
+        for job, claim in record.claimed:
             if job is not jobs[0]:
-                if is_stopping():
+                record.reached.append(job)
+            if claim.kind == "process":
+                if job is not jobs[0] and is_stopping():
                     break
-                job.tried = True
-                verdict = await watch.fetch(sql.CLAIM_NEXT, ())
-                fetched += 1
-                if verdict in ("early", "mismatch", "defer"):
-                    break
-                record.claimed.append((job, Result(verdict)))
-            if record.claimed[-1][1].kind == "process":
-                in_handler, raised = True, HandlerError(is_stopping)
+                in_handler, unchecked, raised = True, job, HandlerError(is_stopping)
                 record.handlers += 1
                 # A message that fails is stored as it was delivered.
                 message = detached(job.message)
-                timed = watch.calling(partial(record.expire, job))
-                with raised, timed, raised, reporter.handling(message), raised:
+                # These are classes, because `contextmanager` would cost every message much more.
+                timed, cause = TimeLimit(watch, partial(record.expire, job)), CausedBy(message)
+                with raised, timed, raised, reporter.measuring(), reporter.span(message), cause, raised:
                     async with watch.transaction.for_handler() as argument:
                         # An application's own adapter cannot name its connection in any other way.
                         if watch.driver is None and isinstance(argument, Connection | AsyncConnection):
@@ -150,39 +159,44 @@ async def handle_all(
                             with raised:
                                 await _call(handler, message, argument, watch, record, raised)
                         finally:
-                            if not has_library_cleanup(watch.transaction):
+                            if raised.error is not None and not has_library_cleanup(watch.transaction):
                                 raised.error = None  # Whatever the adapter raises is the handler's error.
                 in_handler = False
                 if record.suspect == "database":
                     record.suspect = "handler"
-        if fetched:
-            await watch.fetch(sql.check_claims(fetched), ())
-        if all(result.kind == "duplicate" for _, result in record.claimed):
-            watch.proof.ticket = None  # That verdict is the server's word about an earlier commit.
-        await watch.finish(sql.RELEASE_GUARD)
+                if is_batch:
+                    if time.monotonic() >= check_at or not has_run_only_plain_statements(argument):
+                        await watch.fetch(sql.CHECK_BATCH, ())
+                        check_at = time.monotonic() + _LONGEST_UNCHECKED
+                    unchecked = None
+        else:
+            if all(result.kind == "duplicate" for _, result in record.claimed):
+                watch.proof.ticket = None  # That verdict is the server's word about an earlier commit.
+            await watch.finish(sql.RELEASE_GUARD)
+            return
     except BaseException as error:
         watch.begin("library")
         if is_standard_exit(error) or not (in_handler or isinstance(error, Exception)):
             raise
         if watch.has_timed_out and not asks_to_exit(error):
             watch.has_failed_handler = True
-            record.time_out(record.claimed[-1][0])
+            record.time_out(record.reached[-1])
             raise RollbackError from None
         # Until a shutdown, the cancellation of another task and a program's own request to exit are failures.
         if (isinstance(error, asyncio.CancelledError) or asks_to_exit(error)) and is_stopping():
             raise
         # The statement after a handler fails like this if the handler has broken or ended the transaction.
-        blamed = in_handler or errors.sqlstate(error) in ("", "25P02", "34000")
-        job, claim = record.claimed[-1]
-        if not blamed or claim.kind != "process":
+        blamed = in_handler or errors.sqlstate(error) in ("", "25P02", "34000", _IDLE_TIMEOUT)
+        if not blamed or unchecked is None:
             raise
         watch.has_failed_handler = True
         if in_handler:
             record.excuses.discard("outage")
         if record.failure is None:
-            record.fail(job, error, "lost")  # This stands if the patrol has to end the examination.
-            record.fail(job, error, await _examine(watch, record.one_call, [*raised.faults, error]))
+            record.fail(unchecked, error, "lost")  # This stands if the patrol has to end the examination.
+            record.fail(unchecked, error, await _examine(watch, record.one_call, [*raised.faults, error]))
         raise RollbackError from None
+    raise RollbackError  # The loop is stopping.
 
 
 async def _call(
@@ -195,13 +209,14 @@ async def _call(
 ) -> None:
     """Calls a handler. If it leaves its connection unusable, this closes that and records the failure."""
     try:
-        _require_finished(await handler(message, argument))
+        if (result := await handler(message, argument)) is not None:
+            _require_finished(result)
     except BaseException as error:
         raised.error = error
     if await drivers.close_if_left_busy(watch.driver):
         if raised.error is None:
             raised.error = RuntimeError(_LEFT_OPEN)
-        record.fail(record.claimed[-1][0], raised.error, "open")
+        record.fail(record.reached[-1], raised.error, "open")
     if raised.error is not None:
         raise raised.error
 
@@ -214,19 +229,20 @@ def _require_finished(result: object) -> None:
         raise TypeError("the handler returned a generator, which did not run: remove the yield")
 
 
-async def _declare_claims(
+async def _claim_others(
     watch: Watch, inbox: Inbox, jobs: Sequence[Job], record: Record, origin: sql.Origin
-) -> int:
-    """Prepares the claims of the jobs before the first that cannot be claimed, and returns their number."""
+) -> None:
+    """Claims the jobs after the first, up to one that cannot be handled now. That leads a later batch."""
     claims = []
     with suppress(PoisonError):
-        for job in jobs:
-            claims.append(sql.claim_arguments(inbox, job.message, origin))
+        for job in jobs[1:]:
+            claims.append(sql.claim_arguments(inbox, job.message))
     if claims:
-        # If the batch fails from here on, the scheduler does not form the same one again.
-        record.suspect, jobs[0].tried = "batch", True
-        await watch.fetch(*sql.declare_claims(inbox, claims))
-    return len(claims)
+        # If this statement fails, the scheduler does not form the same batch again.
+        record.suspect, record.reached = "batch", list(jobs[: 1 + len(claims)])
+        verdicts = (await watch.fetch(*sql.claim_batch(origin, inbox, claims))).split()
+        record.claimed += zip(jobs[1:], map(Result, verdicts), strict=False)
+        del record.reached[1:]
 
 
 async def _examine(watch: Watch, one_call: bool, failures: Sequence[BaseException]) -> State:

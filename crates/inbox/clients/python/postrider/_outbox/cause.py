@@ -1,7 +1,5 @@
 """Carries the message that is being handled to `emit`, which names it as the cause of new events."""
 
-from collections.abc import Iterator
-from contextlib import contextmanager
 from contextvars import ContextVar
 
 from .._model import Message, is_text
@@ -9,16 +7,20 @@ from .._model import Message, is_text
 _columns: ContextVar[dict[str, str]] = ContextVar("postrider_cause")
 
 
-@contextmanager
-def caused_by(message: Message) -> Iterator[None]:
-    ids = {"correlation_id": message.correlation_id, "causation_id": message.id}
-    columns = {name: value for name, value in ids.items() if value and is_text(value)}
-    token = _columns.set(columns)
-    try:
-        yield
-    finally:
-        columns.clear()  # A task that outlives the handler has a copy of the context.
-        _columns.reset(token)
+class CausedBy:
+    """Surrounds the handler of a message."""
+
+    def __init__(self, message: Message) -> None:
+        self._columns = {"causation_id": message.id} if message.id and is_text(message.id) else {}
+        if message.correlation_id and is_text(message.correlation_id):
+            self._columns["correlation_id"] = message.correlation_id
+
+    def __enter__(self) -> None:
+        self._token = _columns.set(self._columns)
+
+    def __exit__(self, *_: object) -> None:
+        self._columns.clear()  # A task that outlives the handler has a copy of the context.
+        _columns.reset(self._token)
 
 
 def default_columns() -> dict[str, str]:

@@ -5,6 +5,7 @@ its meter provider after the consumer has started.
 """
 
 import threading
+import time
 from collections.abc import Iterator
 from functools import cache, partial
 from typing import Any
@@ -66,6 +67,21 @@ class Metrics:
             return self._values[name]
         connected = any(status.reason in (None, "full", "stuck") for status in self.statuses)
         return int(connected) if self.statuses else None
+
+
+class HandlerCall:
+    """Counts and times the call that it surrounds."""
+
+    def __init__(self, series: Metrics) -> None:
+        self._series = series
+
+    def __enter__(self) -> None:
+        self._started = time.monotonic()
+        self._series.add("in_progress")
+
+    def __exit__(self, *_: object) -> None:
+        self._series.add("in_progress", -1)
+        self._series.time_handler(time.monotonic() - self._started)
 
 
 def metrics_of(consumer: str, queue: str) -> Metrics | None:

@@ -1,4 +1,7 @@
-"""The API of `postrider` for asyncio. Messages, settings and errors are those of `postrider`."""
+"""The API of `postrider` for asyncio. Messages, settings and errors are those of `postrider`.
+
+So is `Status`. There is no argument `stop`, because you cancel the task instead.
+"""
 
 from .._database.adapters import AsyncDatabase as Database
 from .._database.adapters import AsyncTransaction as Transaction

@@ -33,7 +33,7 @@ async def consume(
     prefetch: int | None = None,
     workers: int = 1,
     batch_size: int = 1,
-    batch_wait: float = 0.01,
+    batch_wait: float = 0,
     on_outcome: OnOutcome | None = None,
     retry_for: timedelta | None = None,
     status: Status | None = None,
@@ -41,9 +41,14 @@ async def consume(
 ) -> None:
     """Handles each message of `queue` once, and each aggregate in order, until the task is cancelled.
 
+    The arguments and the handler's rules are those of `postrider.consume`, but your own subclass of
+    `BaseException` does not stop this loop. The library does not wait for a task that the handler returns,
+    so the message is acknowledged without that work.
+
     A message that fails is stored in the database and retried for `retry_for`, which defaults to three days.
-    Later messages of its aggregate are stored behind it. Up to `batch_size` messages that arrive within
-    `batch_wait` seconds share a transaction. `status` shows whether the loop is consuming.
+    Later messages of its aggregate are stored behind it. Up to `batch_size` messages that have arrived share
+    a transaction, and the first waits `batch_wait` seconds for more. `status` shows whether the loop is
+    consuming.
 
     With `partitions`, the loop subscribes to `<queue>.0` and the following queues, and shares them with its
     replicas.

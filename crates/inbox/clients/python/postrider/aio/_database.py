@@ -14,13 +14,14 @@ from .._database import current, errors, sql
 from .._database import url as urls
 from .._database.adapters import (
     AsyncTransaction,
-    Lent,
+    has_rows,
     library_cleanup,
-    move_to_last_rows,
     packages_of,
     unexpected,
 )
+from .._database.lending import Lent
 from .._database.routing import in_one_message
+from .._database.simple_query import simple_query
 
 
 def as_psycopg(connection: Any, expected: str = "a psycopg 3 AsyncConnection") -> Any:
@@ -41,7 +42,7 @@ def as_transaction(connection: Any) -> AsyncTransaction:
     return _Borrowed(as_psycopg(connection, expected))
 
 
-class _LentConnection(Lent, AsyncConnection[Any]):
+class _LentConnection(Lent, AsyncConnection[Any]):  # type: ignore[override]
     _is_waiting = False
 
     async def wait(self, *arguments: Any, **options: Any) -> Any:
@@ -87,7 +88,11 @@ class _Pipelined(_Borrowed):
     _accepts_commit = True
 
     async def fetch(self, query: str, parameters: Sequence[object], setup: Sequence[str] = ()) -> Any:
-        return await fetch_at_once(self._connection, query, parameters, ("begin", *setup) if setup else ())
+        connection, setup = self._connection, sql.with_begin(setup)
+        if sql.needs_binding(query, parameters):
+            return await fetch_at_once(connection, query, parameters, setup)
+        async with connection.lock:
+            return await connection.wait(simple_query(connection, in_one_message(setup, query), parameters))
 
     @library_cleanup
     @asynccontextmanager
@@ -106,14 +111,15 @@ async def fetch_at_once(
 ) -> Any:
     """Like `Transaction.fetch`. Only a query with bound parameters needs a round trip of its own."""
     cursor: AsyncCursor[Any] = AsyncClientCursor(connection, row_factory=tuple_row)
-    if parameters and not isinstance(query, sql.Inline):
+    if sql.needs_binding(query, parameters):
         if setup:
             await cursor.execute(";".join(setup))
         cursor = AsyncCursor(connection, row_factory=tuple_row)
         await cursor.execute(query, parameters, prepare=False)
     else:
         await cursor.execute(in_one_message(setup, query), parameters or None)
-    return (await cursor.fetchall())[0][0] if move_to_last_rows(cursor) else None
+        await cursor.set_result(-1)
+    return (await cursor.fetchall())[0][0] if has_rows(cursor) else None
 
 
 class Pool:
@@ -137,7 +143,8 @@ class Pool:
         try:
             current.attach(connection)
             yield _Pipelined(connection)
-            await connection.commit()
+            if connection.pgconn.transaction_status != TransactionStatus.IDLE:
+                await connection.commit()
         except Exception as error:
             if isinstance(error, psycopg.Error) and not errors.is_conflict(error):
                 await connection.close()  # After a failover, the same address may lead to another server.

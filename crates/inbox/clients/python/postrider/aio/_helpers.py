@@ -31,7 +31,7 @@ async def emit(
     or a `Transaction`. The payload is encoded as JSON. With `due_at`, which is a time or a duration from
     now, the event is not sent before then. Other keywords set outbox columns, such as `headers` or
     `aggregate_seq`. Inside a handler, `correlation_id` and `causation_id` default to the correlation id and
-    the id of its message.
+    the id of its message. `postrider.emit` describes the accepted values.
     """
     statement = events.emit(aggregate_type, aggregate_id, event_type, payload, columns | {"due_at": due_at})
     transaction = as_transaction(connection)
@@ -88,7 +88,7 @@ async def claim(connection: Any, inbox: Inbox | str, message: Message) -> bool:
     """
     inbox, transaction = as_inbox(inbox), as_transaction(connection)
     sql.require_transaction(await transaction.autocommits(), "claim")
-    query, parameters = sql.claim(sql.claim_arguments(inbox, message))
+    query, parameters = sql.claim(inbox, message)
     return sql.should_process(await transaction.fetch(on_primary(query), parameters))
 
 

@@ -68,6 +68,8 @@ class Processor:
     async def process(self, message: Message) -> Outcome:
         """Returns when the message has been handled or stored, and may be acknowledged.
 
+        The result is "process", "duplicate", "stale" or "deferred".
+
         Waits for as long as the database is unusable, because a requeue would use up a delivery.
         """
         job = Job(with_original_route(message))

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use futures_util::future::{BoxFuture, OptionFuture, join};
-use tokio_postgres::{IsolationLevel, SimpleQueryMessage};
+use tokio_postgres::IsolationLevel;
 use tracing::Span;
 
 use super::{Answer, Driver, Ending, Pool, RawConnection, RawTransaction, Row};
@@ -90,13 +90,8 @@ impl<H: Handle> RawTransaction for Transaction<'_, H> {
         })
     }
 
-    fn execute<'a>(&'a mut self, statements: &'a str) -> Answer<'a, Option<String>> {
-        Box::pin(async move {
-            Ok(self.inner.simple_query(statements).await?.iter().find_map(|message| match message {
-                SimpleQueryMessage::Row(row) => row.get(0).map(str::to_owned),
-                _ => None,
-            }))
-        })
+    fn execute<'a>(&'a mut self, statements: &'a str) -> Answer<'a, ()> {
+        Box::pin(async move { Ok(self.inner.batch_execute(statements).await?) })
     }
 
     fn end<'a>(&'a mut self, check: Option<&'a str>, ending: Ending) -> Answer<'a, ()> {

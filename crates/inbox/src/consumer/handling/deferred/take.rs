@@ -8,8 +8,11 @@ use crate::consumer::Settings;
 use crate::consumer::database::driver::Row;
 use crate::consumer::deadlines::connections::Connections;
 use crate::consumer::errors::BoxError;
-use crate::consumer::handling::claim::SUPPORTED_INBOX;
 use crate::inbox::{Inbox, Parameters};
+
+/// Refuses an inbox that lacks the function for claims, where each retry would only use up an attempt. The server resolves
+/// the name when it parses the statement.
+const SUPPORTED_INBOX: &str = "where 'postrider.inbox_claim_guarded'::regproc is not null";
 
 /// Takes the deferred messages of one consumer and queue.
 pub(crate) struct Taker {

@@ -11,6 +11,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use futures_util::FutureExt as _;
 use postrider_inbox::consumer::{Event, HandleError};
+use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 
 use super::sqlx::postgres::PgPoolOptions;
@@ -31,6 +32,8 @@ const STEP_LIMIT: Duration = Duration::from_millis(20);
 #[derive(Default)]
 struct Handler {
     attempts: Mutex<HashMap<String, u32>>,
+    has_lock: Notify,
+    may_continue: Notify,
 }
 
 impl HandleSqlx for Handler {
@@ -63,6 +66,15 @@ impl HandleSqlx for Handler {
             "undone step" => transaction.begin().await?.rollback().await?,
             // sqlx rolls back to the savepoint that it has just released, or to an earlier one of the same name.
             "cancelled commit" => drop(transaction.begin().await?.commit().now_or_never()),
+            "cancelled begin" if attempt == 1 => {
+                transaction.execute(RESERVE).await?;
+                self.has_lock.notify_one();
+                self.may_continue.notified().await;
+                // The savepoint has to wait for this statement, so it is not ready at the first poll.
+                drop(transaction.execute("select pg_sleep(0.1)").now_or_never());
+                drop(transaction.begin().now_or_never());
+                return Err(HandleError::transient("a step was cancelled"));
+            }
             "write outside" => {
                 drop(transaction.execute("select 1 / 0").await);
                 drop(transaction.begin().await);
@@ -169,6 +181,24 @@ async fn handlers_that_are_cancelled_at_random_take_effect_once() -> Result<()> 
     };
     with_neighbour(&env, &pool, test).await?;
     assert_eq!(env.number(HANDLED).await?, MESSAGES);
+    Ok(())
+}
+
+/// The loop keeps the transaction open while it asks the server about it. That question must not wait for the pool.
+#[tokio::test]
+async fn a_cancelled_nested_begin_frees_its_locks_although_the_pool_is_busy() -> Result<()> {
+    let (env, pool) = prepare("neighbour locks", 1).await?;
+    env.publish(vec![message("E-1", "cancelled begin")]).await?;
+    let handler = Arc::new(Handler::default());
+    let running = Running::start(consumer(&env, &pool, Arc::clone(&handler)));
+    timeout(LIMIT, handler.has_lock.notified()).await?;
+    // The first poll puts the application in the pool's queue. It gives up the lock before the loop's deadline.
+    let mut write = pool.execute("set local lock_timeout = '20s'; update stock set count = count + 1");
+    assert!(write.as_mut().now_or_never().is_none());
+    handler.may_continue.notify_one();
+    write.await?;
+    running.wait("the retry", |counts| counts.handled == 1).await?;
+    assert_eq!(env.number("select count::bigint from stock").await?, 1);
     Ok(())
 }
 

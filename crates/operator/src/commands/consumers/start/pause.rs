@@ -4,18 +4,14 @@ use std::time::{Duration, Instant};
 
 use anyhow::bail;
 use postrider_lookup::running_relay::has_active_relay;
-use postrider_postgres::{Admin, RelayTarget, preflight};
+use postrider_postgres::{Admin, Error, RelayTarget, preflight};
 use tokio::time::sleep;
 
 use super::history::{Cut, Moment, new_xid};
-use super::queries::{active_session, request_pause};
+use super::queries::{active_session, cancel_pause, request_pause};
 use crate::replays::control::replay_progress;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-
-/// A commit is in the WAL a moment before other sessions see it, so the relay can have sent a row that is not visible yet. A
-/// transaction that stays open for this long after the pause has begun is taken not to be in that state.
-const VISIBILITY_WAIT: Duration = Duration::from_millis(400);
 
 /// A request to pause that the relay has reached.
 pub(super) struct Pause<'a> {
@@ -44,13 +40,8 @@ impl<'a> Pause<'a> {
         let id = request_pause(admin, slot, length.as_millis()).await?;
         let (pause_us, pause_xid) = (Moment::now(admin).await?.now_us, new_xid(admin).await?);
         wait_for_relay(admin, target, id, patience).await?;
-        let reached = Instant::now();
-        let mut now = Moment::now(admin).await?;
-        while !length.is_zero() && now.oldest_xid <= pause_xid && reached.elapsed() < VISIBILITY_WAIT {
-            sleep(POLL_INTERVAL).await;
-            now = Moment::now(admin).await?;
-        }
-        let cut = Cut { oldest_xid: before.oldest_xid, pause_xid, pause_us, due_us: now.now_us };
+        let (Moment { snapshot, oldest_xid, .. }, due_us) = (before, Moment::now(admin).await?.now_us);
+        let cut = Cut { snapshot, oldest_xid, pause_xid, pause_us, due_us };
         Ok(Self { admin, slot, id, end, session, cut })
     }
 
@@ -60,6 +51,11 @@ impl<'a> Pause<'a> {
         // A relay that takes over can send timers before it reads the request.
         let session = active_session(self.admin, self.slot).await?;
         Ok(count == 1 && session.is_some() && session == self.session && Instant::now() + longer < self.end)
+    }
+
+    /// Lets the relay resume.
+    pub(super) async fn end(self) -> anyhow::Result<()> {
+        Ok(cancel_pause(self.admin, self.slot, self.id).await?)
     }
 }
 
@@ -78,6 +74,8 @@ async fn wait_for_relay(
             return Ok(());
         }
         if confirmed >= Some(end) {
+            // The position may be that of another database's slot.
+            preflight::inspect(admin, target).await?.check(target).map_err(Error::from)?;
             bail!(
                 "pause the relay: it has ignored the request. Upgrade all of its processes to this release"
             );

@@ -1,28 +1,40 @@
-//! Reads the rounds of the history, and builds the messages that the consumer's bindings select.
+//! Reads the rounds of the history, and builds the messages that the fill selects.
 
 use std::collections::HashSet;
 
 use anyhow::bail;
-use postrider_config::{Config, Consumer, build};
+use postrider_config::build;
 use postrider_lookup::events::mapper::{RowMapper, messages_of, route_of};
-use postrider_postgres::{Admin, RelayTarget, preflight};
-use postrider_relay::{MappingSettings, Position, ShellCommand};
+use postrider_postgres::outbox_table::Outbox;
+use postrider_postgres::preflight;
+use postrider_relay::{Position, ShellCommand};
 use postrider_service::run::recovery::driver::APPROXIMATE_ORDER;
 use postrider_terminal::notice;
 use postrider_terminal::progress::Progress;
 use sha2::{Digest as _, Sha256};
 
+use super::Start;
 use super::history::{Cut, Flags, Remainder};
-use super::sender::{Backlog, Sender};
+use super::selection::Selection;
+use super::sender::{Backlog, Entry, Sender};
 use crate::replays::decisions::apply_decisions;
 use crate::replays::plan::{ReplayPlan, ReplayTo};
 use crate::replays::reader::{PlanReader, PlannedRow};
 
+/// A round that is being read.
+pub(super) struct Round {
+    plan: ReplayPlan,
+    reader: PlanReader,
+    backlog: Backlog,
+    /// It becomes [`Rounds::previous`] once all rows have been read.
+    remainder: Option<Remainder>,
+    progress: Progress,
+    rows_read: u64,
+}
+
 pub(super) struct Rounds<'a> {
-    admin: &'a Admin,
-    target: &'a RelayTarget,
-    config: &'a Config,
-    consumer: &'a Consumer,
+    start: &'a Start<'a>,
+    selection: Selection,
     mapper: RowMapper,
     previous: Option<Remainder>,
     /// Hashes of the rows that a later round may select again. Their number depends on the traffic during the start, and not on
@@ -37,50 +49,69 @@ pub(super) struct Rounds<'a> {
 }
 
 impl<'a> Rounds<'a> {
-    pub(super) fn new(
-        admin: &'a Admin,
-        target: &'a RelayTarget,
-        config: &'a Config,
-        consumer: &'a Consumer,
-        include_filtered: bool,
-    ) -> Self {
-        let settings = build::mapping(config);
-        let settings =
-            if include_filtered { MappingSettings { only: Vec::new(), ..settings } } else { settings };
+    pub(super) fn new(start: &'a Start<'a>, selection: Selection) -> Self {
+        let mut settings = build::mapping(start.config);
+        if start.args.include_filtered {
+            settings.only.clear();
+        }
         let (mapper, (previous, seen, position)) = (RowMapper::new(settings), Default::default());
-        Self { admin, target, config, consumer, mapper, previous, seen, position, events: 0, filtered: 0 }
+        Self { start, selection, mapper, previous, seen, position, events: 0, filtered: 0 }
     }
 
-    /// Sends the events up to `cut` that no earlier round has sent, and waits for their confirms.
-    pub(super) async fn send(&mut self, cut: Cut, sender: &mut Sender) -> anyhow::Result<()> {
-        let Self { admin, target, config, consumer, .. } = *self;
-        let mut plan = cut.plan(admin, target, &config.outbox.columns(), self.previous.as_ref()).await?;
-        if self.previous.is_none() && plan.is_order_approximate() {
-            notice(APPROXIMATE_ORDER);
-        }
+    /// Selects the events up to `cut` that no earlier round has had.
+    pub(super) async fn open(&mut self, cut: &Cut) -> anyhow::Result<Round> {
+        let Start { admin, target, config, consumer, .. } = *self.start;
+        let is_selected = |outbox: &Outbox| self.selection.condition(outbox);
+        let mut plan =
+            cut.plan(admin, target, &config.outbox.columns(), self.previous.as_ref(), is_selected).await?;
         apply_decisions(admin, target, config, &mut plan, ReplayTo::Queue(&consumer.queue), false).await?;
         self.position.commit_lsn = preflight::source_end(admin, target.slot()).await?;
-        let mut progress = Progress::begin("rows of the history read", plan.len() as u64);
-        let (mut reader, mut backlog) = (PlanReader::new(&plan), Backlog::default());
-        let (mut remainder, mut rows_read, mut has_more) = (Remainder { cut, pending: Vec::new() }, 0, true);
-        while has_more || !backlog.is_empty() {
-            let window = sender.take_window(&mut backlog);
-            let refill = async {
-                while has_more && backlog.has_room() {
-                    let rows =
-                        reader.next(admin, &plan, |outbox| cut.flags(target, outbox), Flags::read).await?;
-                    has_more = rows.is_some();
-                    for row in rows.unwrap_or_default() {
-                        self.add(&plan, row, &mut remainder, &mut backlog)?;
-                        rows_read += 1;
-                    }
-                    progress.set_done(rows_read);
-                }
-                anyhow::Ok(())
-            };
-            tokio::try_join!(sender.publish(window), refill)?;
+        Ok(Round {
+            reader: PlanReader::new(&plan),
+            backlog: Backlog::default(),
+            remainder: Some(Remainder { cut: cut.clone(), pending: Vec::new() }),
+            progress: Progress::begin("rows of the history read", plan.len() as u64),
+            rows_read: 0,
+            plan,
+        })
+    }
+
+    /// Returns the next messages of a round, or `None` at its end.
+    pub(super) async fn take(&mut self, round: &mut Round) -> anyhow::Result<Option<Vec<Entry>>> {
+        self.refill(round).await?;
+        Ok(Some(round.backlog.take_all()).filter(|messages| !messages.is_empty()))
+    }
+
+    /// Sends a round, and waits for its confirms.
+    pub(super) async fn send(&mut self, cut: &Cut, sender: &mut Sender) -> anyhow::Result<()> {
+        let mut round = self.open(cut).await?;
+        if self.previous.is_none() && round.plan.is_order_approximate() {
+            notice(APPROXIMATE_ORDER);
         }
-        self.previous = Some(remainder);
+        while round.remainder.is_some() || !round.backlog.is_empty() {
+            let window = sender.take_window(&mut round.backlog);
+            tokio::try_join!(sender.publish(window), self.refill(&mut round))?;
+        }
+        Ok(())
+    }
+
+    /// Reads rows until the backlog is full or the round has no more.
+    async fn refill(&mut self, round: &mut Round) -> anyhow::Result<()> {
+        let Start { admin, target, .. } = *self.start;
+        while round.backlog.has_room()
+            && let Some(remainder) = &mut round.remainder
+        {
+            let flags = |outbox: &Outbox| remainder.cut.flags(target, outbox);
+            let Some(rows) = round.reader.next(admin, &round.plan, flags, Flags::read).await? else {
+                self.previous = round.remainder.take();
+                break;
+            };
+            for row in rows {
+                self.add(&round.plan, row, remainder, &mut round.backlog)?;
+                round.rows_read += 1;
+            }
+            round.progress.set_done(round.rows_read);
+        }
         Ok(())
     }
 
@@ -113,16 +144,16 @@ impl<'a> Rounds<'a> {
         };
         let mut is_sent = false;
         for message in messages_of(&event).take(plan.message_limit(index)) {
-            if let (Some(exchange), Some(key)) = route_of(message)
-                && !self.consumer.receives(self.config, exchange, key)
-            {
+            let (exchange, key) = route_of(message);
+            if !self.selection.has(self.start.config, exchange.zip(key), &flags) {
                 continue;
             }
-            let queue = &self.consumer.queue;
-            let copy = message.map_err(Clone::clone).and_then(|message| match self.consumer.partitions {
-                Some(_) => self.mapper.redirect(message.clone(), &format!("{queue}.partitions"), None),
-                None => self.mapper.redirect(message.clone(), "", Some(queue)),
-            });
+            let queue = &self.start.consumer.queue;
+            let copy =
+                message.map_err(Clone::clone).and_then(|message| match self.start.consumer.partitions {
+                    Some(_) => self.mapper.redirect(message.clone(), &format!("{queue}.partitions"), None),
+                    None => self.mapper.redirect(message.clone(), "", Some(queue)),
+                });
             match copy {
                 Ok(copy) => backlog.push(aggregate.cloned(), copy),
                 Err(refused) => bail!(

@@ -16,10 +16,13 @@ const BACKLOG_BYTES: usize = 4 << 20;
 /// The wait before messages are repeated that a full queue has rejected.
 const RETRY_AFTER: Duration = Duration::from_millis(200);
 
+/// A message, and the aggregate of its event.
+pub(super) type Entry = (Option<AggregateKey>, Message);
+
 /// The messages that have been built but not published, in order.
 #[derive(Default)]
 pub(super) struct Backlog {
-    messages: VecDeque<(Option<AggregateKey>, Message)>,
+    messages: VecDeque<Entry>,
     bytes: usize,
 }
 
@@ -27,6 +30,10 @@ impl Backlog {
     pub(super) fn push(&mut self, aggregate: Option<AggregateKey>, message: Message) {
         self.bytes += size(&message);
         self.messages.push_back((aggregate, message));
+    }
+
+    pub(super) fn take_all(&mut self) -> Vec<Entry> {
+        std::mem::take(self).messages.into()
     }
 
     pub(super) fn is_empty(&self) -> bool {

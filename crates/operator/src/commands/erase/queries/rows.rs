@@ -59,12 +59,13 @@ struct Table {
 }
 
 impl SelectedRows {
-    /// Checks that `filter` can search all tables, and reads the relays' positions.
+    /// Checks that `filter` can search all configured tables, adds the `former` ones, and reads the relays' positions.
     pub(crate) async fn new(
         admin: &Admin,
         target: &RelayTarget,
         scope: &Scope,
         filter: &EventFilter,
+        former: Vec<Outbox>,
     ) -> Result<Self, Error> {
         let columns = &target.mapping;
         let mut outboxes = searchable_outboxes(admin, target, columns, filter).await?;
@@ -72,6 +73,7 @@ impl SelectedRows {
             outboxes.extend(source::outbox(admin, archive, columns).await?);
         }
         outboxes.iter().try_for_each(|table| filter.check(table).and(filter.check_ids(table)))?;
+        outboxes.extend(former);
         let (backlogs, mut tables) = (scope.backlogs(admin, target).await, Vec::new());
         for outbox in outboxes {
             let rows = format!("from {} o where {}", outbox.from(), filter.condition(&outbox, columns));

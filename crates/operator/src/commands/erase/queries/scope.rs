@@ -6,7 +6,7 @@ use postrider_postgres::preflight::recorded_relays::{RecordedRelay, RecordedRela
 use postrider_postgres::quarantine::spellings::canonical_uuid;
 use postrider_postgres::sql::quote::comma_list;
 use postrider_postgres::sql::state::FINAL;
-use postrider_postgres::{Admin, Error, FatalProblem, Reason, RelayTarget};
+use postrider_postgres::{Admin, Error, FatalProblem, Reason, RelayTarget, TableName};
 
 use crate::decisions::unread::{Backlog, FIRST_WAIT};
 
@@ -17,6 +17,8 @@ pub(crate) struct Scope {
     relays: Vec<RecordedRelay>,
     /// The names of the relays that read only other tables.
     pub(crate) others: Vec<String>,
+    /// The tables that any relay reads besides the configured ones.
+    unlisted: Vec<TableName>,
 }
 
 impl Scope {
@@ -27,7 +29,18 @@ impl Scope {
         };
         let (relays, others): (Vec<_>, Vec<_>) =
             RecordedRelays::read(admin, target).await?.relays.into_iter().partition(is_affected);
-        Ok(Self { relays, others: others.into_iter().map(|relay| relay.slot).collect() })
+        let unlisted = relays.iter().chain(&others).flat_map(|relay| relay.unlisted.clone()).collect();
+        Ok(Self { relays, others: others.into_iter().map(|relay| relay.slot).collect(), unlisted })
+    }
+
+    /// Whether a relay reads this table, which the configuration does not list.
+    pub(crate) fn is_read(&self, table: &TableName) -> bool {
+        self.unlisted.contains(table)
+    }
+
+    /// Whether the filter has an id that is no UUID, and can therefore name another event in each table.
+    pub(crate) fn has_local_ids(filter: &EventFilter) -> bool {
+        filter.ids.iter().any(|id| canonical_uuid(id).is_none())
     }
 
     /// Fails if a relay would also drop unsent events of a table that the configuration does not list. A relay recognizes an
@@ -39,8 +52,7 @@ impl Scope {
         target: &RelayTarget,
         filter: &EventFilter,
     ) -> Result<Vec<String>, Error> {
-        let is_ambiguous =
-            !filter.aggregates.is_empty() || filter.ids.iter().any(|id| canonical_uuid(id).is_none());
+        let is_ambiguous = !filter.aggregates.is_empty() || Self::has_local_ids(filter);
         let mut warnings = Vec::new();
         for relay in self.relays.iter().filter(|relay| is_ambiguous && !relay.unlisted.is_empty()) {
             let other = target.for_relay(&relay.slot, relay.publication.as_deref(), relay.unlisted.clone());

@@ -6,6 +6,7 @@ use super::{SlotStream, TABLES_CHANGED};
 use crate::connect::admin::Admin;
 use crate::error::Error;
 use crate::preflight::inspect::Inspection;
+use crate::source::wal::visibility::PassedCommits;
 
 impl SlotStream {
     /// Returns an error if [`Self::followed_tables`] is out of date. The session must then end without
@@ -60,6 +61,16 @@ impl SlotStream {
         if let Some(inspection) = inspection {
             self.visibility.watch_commits(&self.session.admin(), &inspection.standbys);
         }
+    }
+
+    /// The transactions that a check must find visible if it starts now.
+    pub fn passed_commits(&self) -> PassedCommits {
+        self.visibility.passed.clone()
+    }
+
+    /// Call this when a check has found the result of [`Self::passed_commits`] visible.
+    pub fn on_visible(&mut self, commits: &PassedCommits) {
+        self.visibility.on_visible(commits);
     }
 
     /// Says why the stream has been unable to pass on a commit for longer than `limit`, if that is the case.

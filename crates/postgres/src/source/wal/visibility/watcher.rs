@@ -21,6 +21,8 @@ use crate::source::wal::decode::OpenTransaction;
 
 const WHAT: &str = "check which commits are visible";
 const SNAPSHOT: &str = include_str!("snapshot.sql");
+/// The comment tells a check's connection from the watcher's in `pg_stat_activity`.
+const SNAPSHOT_OF_CHECK: &str = concat!("-- For a check of the slot.\n", include_str!("snapshot.sql"));
 
 /// The interval between snapshots is the time that the transaction has waited, divided by this number.
 const INTERVAL_DIVISOR: u32 = 64;
@@ -164,7 +166,7 @@ impl Sampler {
 
 /// The transactions that had finished at one moment, by their 32-bit ids. The default value shows none.
 #[derive(Clone, Default)]
-struct Snapshot {
+pub(super) struct Snapshot {
     /// The end of the WAL at that moment.
     wal_end: Lsn,
     /// No transaction with this or a later id had finished.
@@ -174,6 +176,11 @@ struct Snapshot {
 }
 
 impl Snapshot {
+    /// Takes a snapshot on a connection that keeps its prepared statements.
+    pub(super) async fn current(admin: &Admin) -> Result<Self, Error> {
+        Self::take(admin, Some(&admin.prepared(WHAT, SNAPSHOT_OF_CHECK).await?), None).await
+    }
+
     async fn take(admin: &Admin, prepared: Option<&Statement>, started: Option<&str>) -> Result<Self, Error> {
         let row = match prepared {
             Some(statement) => {
@@ -198,7 +205,7 @@ impl Snapshot {
 
     /// Ids wrap around, so two of them can be compared only if they are less than 2^31 apart. That holds for a commit
     /// before `wal_end`, however old it is: the slot's `catalog_xmin` keeps the server from assigning ids that far ahead.
-    fn shows(&self, OpenTransaction { commit_lsn, xid }: OpenTransaction) -> bool {
+    pub(super) fn shows(&self, OpenTransaction { commit_lsn, xid }: OpenTransaction) -> bool {
         commit_lsn < self.wal_end
             && xid.wrapping_sub(self.xmax).cast_signed() < 0
             && !self.running.contains(&xid)

@@ -4,7 +4,7 @@
 {{- $names := dict }}
 {{- $slots := dict }}
 {{- range .Values.databases }}
-  {{- $db := mergeOverwrite (dict "config" dict "secrets" dict) (deepCopy $.Values.defaults) (deepCopy .) }}
+  {{- $db := mergeOverwrite (dict "config" dict "secrets" dict "apply" dict) (deepCopy $.Values.defaults) (deepCopy .) }}
   {{- $_ := set $db "fullname" (printf "%s-%s" $.Release.Name .name) }}
   {{- $_ = set $db "selector" (dict "app.kubernetes.io/name" "postrider" "app.kubernetes.io/instance" $.Release.Name "app.kubernetes.io/component" "relay" "postrider/database" .name) }}
   {{- $_ = set $db "labels" (merge (dict "app.kubernetes.io/managed-by" $.Release.Service) $db.selector) }}
@@ -40,19 +40,36 @@
   {{- if not (or $section.url $section.urls (get $.secrets (print $server "Url"))) }}
     {{- fail (printf "database %s has no %s URL: set config.%s.url or secrets.%sUrl" $.name $server $server $server) }}
   {{- end }}
-  {{- if regexMatch `://[^/@ ]*:[^/@ ]+@|password *=` (cat $section.url $section.urls $section.management_url) }}
+  {{- if include "postrider.hasPassword" $section }}
     {{- fail (printf "database %s would store a password in a ConfigMap: use secrets.%sPassword or secrets.%sUrl" $.name $server $server) }}
   {{- end }}
 {{- end }}
 {{- range .config.consumer }}
-  {{- if regexMatch `://[^/@ ]*:[^/@ ]+@|password *=` (toString .inbox) }}
-    {{- fail (printf "database %s would store a password in a ConfigMap: mount a Secret with volumes and volumeMounts, and use inbox_password_file" $.name) }}
+  {{- if include "postrider.hasPassword" . }}
+    {{- fail (printf "database %s would store a password in a ConfigMap: name only the database in inbox, or use inbox_password_file" $.name) }}
   {{- end }}
+{{- end }}
+{{- if and .config.consumer .apply.enabled (gt (len .fullname) 57) }}
+  {{- fail (printf "%s-apply is too long for a job: shorten the name of the release or the database, or unset apply.enabled" .fullname) }}
 {{- end }}
 {{- if not (has (dig "http" "listen" "" .config | default "0.0.0.0:9465") (list "0.0.0.0:9465" "[::]:9465")) }}
   {{- fail (printf "database %s sets config.http.listen: remove it or use [::]:9465 for IPv6, because the probes use port 9465" .name) }}
 {{- end }}
 {{- if and .source (not .init.enabled) }}
   {{- fail (printf "database %s sets source, which only the init job applies: remove it or set init.enabled" .name) }}
+{{- end }}
+{{- end }}
+
+{{/* Is not empty if a section of the configuration has a password, even one in a form that the relay would refuse. */}}
+{{- define "postrider.hasPassword" -}}
+{{- range $key, $value := . }}
+  {{- if and $value (hasSuffix "password" $key) }}yes{{ end }}
+  {{- if has $key (list "url" "urls" "management_url" "inbox") }}
+    {{- range kindIs "slice" $value | ternary $value (list $value) }}
+      {{- $text := toString . }}
+      {{- $address := regexReplaceAll `^[\w:+]*://|\?\w+=.*` $text "" }}
+      {{- if or (regexMatch `(?s):.*@` $address) (regexMatch `(?i)(password|pwd)\s*=` $text) }}yes{{ end }}
+    {{- end }}
+  {{- end }}
 {{- end }}
 {{- end }}

@@ -1,4 +1,4 @@
-{{/* The parts that the relays and the init job share. Each takes an entry of "postrider.databases". */}}
+{{/* The parts that the relays and the jobs share. Each takes an entry of "postrider.databases". */}}
 
 {{- define "postrider.pod" -}}
 automountServiceAccountToken: false

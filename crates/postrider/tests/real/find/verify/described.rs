@@ -2,7 +2,7 @@
 
 use anyhow::{Context as _, Result};
 use serde_json::{Value, json};
-use testenv::consumer::{Consumer, Delivery, Queue, QueueKind};
+use testenv::consumer::{Consumer, Delivery, Queue, QueueKind, take_ready};
 use testenv::relay::Program;
 use testenv::{Scope, Source, eventually};
 
@@ -78,6 +78,25 @@ async fn compare_all(source: Source) -> Result<()> {
         page.starts_with("consumer billing\nhandled         1\n") && page.contains("\nconsumer refunds\n"),
         "{page}"
     );
+
+    // The consumer has handled a later event of one aggregate. That event lies outside the period that is verified.
+    let (subscribed, other) = (emit(&env, "2", "placed", "").await?, emit(&env, "3", "placed", "").await?);
+    let until = env.text("select to_json(clock_timestamp()) #>> '{}'").await?;
+    let unsubscribed = emit(&env, "2", "placed", "").await?;
+    env.wait_acknowledged().await?;
+    queue.purge().await?;
+    billing_inbox.execute("select postrider.inbox_claim('billing', $1)", &[&unsubscribed]).await?;
+    wait_all(&operator, 1, &json!([["billing", 2, 2], ["refunds", 0, 0]])).await?;
+    let line = format!("verify --repair --consumer billing --until {until}");
+    let (_, remarks) = expect(&operator, &line, 1).await?;
+    assert!(remarks.contains(&subscribed) && remarks.contains("--out-of-order"), "{remarks}");
+    let expect_only = async |id: &String| {
+        assert_eq!(take_ready(&queue).await?.iter().map(Delivery::message_id).collect::<Vec<_>>(), [id]);
+        anyhow::Ok(billing_inbox.execute("select postrider.inbox_claim('billing', $1)", &[id]).await?)
+    };
+    expect_only(&other).await?;
+    expect(&operator, &format!("{line} --out-of-order"), 0).await?;
+    expect_only(&subscribed).await?;
 
     let newcomer = "\n[[consumer]]\nname = 'new'\nbind = ['#']\nhistory = true";
     let (unstarted, _file) = configured(&plain, &(sections(&url) + newcomer))?;

@@ -121,7 +121,14 @@ impl ApiServer {
         for kind in ["ServiceMonitor", "PrometheusRule"] {
             clients.create(&operator_resource(kind), &[]).await?;
         }
-        clients.kubectl(&["wait", "--for=condition=Established", "crd", "--all"]).await?;
+        // `kubectl wait` fails instead of waiting while a definition has no conditions yet.
+        let established =
+            r#"--output=jsonpath={.items[*].status.conditions[?(@.type=="Established")].status}"#;
+        eventually("the resource definitions", LIMIT, async || {
+            let states = clients.kubectl(&["get", "crd", established]).await.unwrap_or_default();
+            Ok((states.trim() == "True True").then_some(()))
+        })
+        .await?;
         Ok(Self { _daemon: daemon, _port: port, _etcd: etcd })
     }
 }

@@ -5,6 +5,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result};
 use serde_json::{Value, json};
 use testenv::Scope;
+use testenv::consumer::Queue;
 
 use super::api_server::{ApiServer, Clients};
 use super::pod::{Pod, run_jobs, terminate, text};
@@ -25,6 +26,8 @@ async fn the_chart_installs_and_upgrades_relays_that_deliver() -> Result<()> {
     deploy(&clients, &values).await?;
     let installed = clients.list("deployments").await?;
     assert_eq!(installed.len(), 2);
+    let audit = orders.scope.named("audit");
+    assert_eq!(orders.text("select name from postrider.consumer").await?, audit);
     orders.grant().await?;
     expect_delivery(&clients, &installed[0], &billing, "polling").await?;
     expect_delivery(&clients, &installed[1], &orders, "wal").await?;
@@ -46,6 +49,9 @@ async fn the_chart_installs_and_upgrades_relays_that_deliver() -> Result<()> {
     assert_eq!(expect_delivery(&clients, &upgraded[1], &orders, "wal").await?, "v2.placed");
 
     clients.helm(&["uninstall", "test"]).await?;
+    for suffix in ["", ".parked"] {
+        Queue::existing(&orders.scope.amqp_url(), &format!("{audit}{suffix}")).delete().await?;
+    }
     let left = clients.list("deployments,configmaps,jobs,services,pdb").await?;
     assert!(left.is_empty(), "{left:?}");
     clients.kubectl(&["apply", "--dry-run=server", "--kustomize", KUSTOMIZATION]).await.map(drop)
@@ -87,6 +93,7 @@ async fn prepare_values(clients: &Clients, billing: &TestEnv, orders: &TestEnv) 
                 "config": {
                     "postgres": {"url": orders.relay_url().replace(":relay-secret@", "@"), "slot": orders.name()},
                     "rabbitmq": {"exchange": orders.name()},
+                    "consumer": [{"name": orders.scope.named("audit"), "bind": ["audit.#"], "inbox": false}],
                 },
             },
         ],
@@ -218,6 +225,8 @@ async fn the_documented_values_render_and_mistakes_are_explained() -> Result<()>
     let rendered =
         render("databases[0].config.consumer[0].name=audit,databases[0].config.consumer[0].bind={#}").await?;
     assert!(rendered.contains("[[consumer]]") && rendered.contains(r##"bind = ["#"]"##), "{rendered}");
+    assert!(rendered.contains("test-orders-apply") && !rendered.contains("test-billing-apply"), "{rendered}");
+    render("databases[0].config.consumer[0].inbox=postgres://db:5432/audit?user=me@corp").await?;
 
     let ipv6 = render("defaults.config.http.listen=[::]:9465").await?;
     assert!(ipv6.contains(r#"POSTRIDER_HTTP_LISTEN, value: "[::]:9465""#), "{ipv6}");
@@ -235,6 +244,9 @@ async fn the_documented_values_render_and_mistakes_are_explained() -> Result<()>
         ("defaults.config.rabbitmq.urls={amqp://relay:secret@rabbitmq}", "use secrets.rabbitmqPassword"),
         ("databases[0].config.postgres.url=host=db password=secret", "use secrets.postgresPassword"),
         ("databases[0].config.consumer[0].inbox=postgres://ops:secret@db", "use inbox_password_file"),
+        ("databases[0].config.consumer[0].inbox=postgres://o:Sec/ret@h/d", "use inbox_password_file"),
+        ("databases[0].config.consumer[0].inbox=Host=h;Password=Secret", "use inbox_password_file"),
+        ("databases[0].config.postgres.password=secret", "use secrets.postgresPassword"),
         ("defaults.config.http.listen=127.0.0.1:80", "the probes use port 9465"),
         ("defaults.init.enabled=false", "only the init job applies"),
     ] {

@@ -87,7 +87,7 @@ impl<'a> Site<'a> {
     }
 
     /// Copies the kustomization and edits its configuration file, as the manual says.
-    async fn kustomization(&self, vhost: &str, routing_key: &str) -> Result<Vec<Value>> {
+    async fn kustomization(&self, broker_user: &str, routing_key: &str) -> Result<Vec<Value>> {
         let (copy, name) = (self.clients.home.subfolder("base")?, self.env.name());
         for file in fs::read_dir(format!("{DIST}/kubernetes/base"))? {
             let file = file?;
@@ -97,8 +97,8 @@ impl<'a> Site<'a> {
             "{:?}\nslot = {name:?}\npublication = {name:?}",
             self.postgres_url(self.env.scope.roles().relay())
         );
-        let broker =
-            format!("{:?}\nexchange = {name:?}\nrouting_key = {routing_key:?}", self.broker_url(vhost)?);
+        let url = self.broker_url("%2f")?.replace("//relay@", &format!("//{broker_user}@"));
+        let broker = format!("{url:?}\nexchange = {name:?}\nrouting_key = {routing_key:?}");
         let configuration = fs::read_to_string(copy.join("postrider.toml"))?
             .replace("\"postgres://postrider_relay@postgres/shop\"", &postgres)
             .replace("\"amqp://relay@rabbitmq/shop\"", &broker);
@@ -247,9 +247,9 @@ mod extended {
         let site = Site::new(&clients, &postgres, &broker).await?;
         expect(&site.env.admin, "init --roles", 0).await?;
         site.env.execute("alter role RELAY_ROLE password 'relay-secret'").await?;
-        let first = site.kustomization("%2f", "v1").await?;
+        let first = site.kustomization("relay", "v1").await?;
         let (faulty, second) =
-            (site.kustomization("missing", "v2").await?, site.kustomization("%2f", "v2").await?);
+            (site.kustomization("missing", "v2").await?, site.kustomization("relay", "v2").await?);
         site.expect_updates(&first, &faulty, &second).await
     }
 }

@@ -35,7 +35,12 @@ impl SlotSession {
         let driver = Arc::clone(&self.settings.driver);
         let lagging = walsender_pid.filter(|_| self.stall.is_waiting());
         let awaited = memory.protocol.awaited_transactions().to_vec();
+        let passed = match &self.phase {
+            Phase::Reading(reading) => reading.stream.passed_commits(),
+            _ => source::PassedCommits::default(),
+        };
         let check = async move {
+            let mut are_visible = false;
             let mut have_awaited_ended = false;
             let mut is_busy = None;
             let inspection = async {
@@ -60,6 +65,9 @@ impl SlotSession {
                         Err(error) => Err(error),
                     };
                 }
+                if inspection.is_ok() {
+                    are_visible = passed.are_visible(&connection).await?;
+                }
                 if let (Some(pid), Ok(_)) = (lagging, &inspection) {
                     is_busy = source::is_walsender_busy(&connection, pid).await.ok();
                 }
@@ -74,6 +82,7 @@ impl SlotSession {
                 allowed_skip: upkeep.is_some_and(|upkeep| upkeep.allow_skip),
                 is_busy,
                 have_awaited_ended,
+                visible: are_visible.then_some(passed),
                 inspection,
             }
         };
@@ -173,6 +182,10 @@ impl SlotSession {
                 }
                 if let Some(why) = self.reason_to_restart(&inspection) {
                     return Err(SessionEnd::Restart(why.to_owned()));
+                }
+                let Some(visible) = &result.visible else { return Ok(Some(unreachable)) };
+                if let Phase::Reading(reading) = &mut self.phase {
+                    reading.stream.on_visible(visible);
                 }
                 Ok(Some(SourceEvent::Checked(id, CheckOutcome::Sound, Some(inspection))))
             }

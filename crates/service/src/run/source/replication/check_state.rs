@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use futures_util::future::BoxFuture;
+use postrider_postgres::source::PassedCommits;
 use postrider_postgres::{Admin, Error, Inspection};
 use postrider_relay::CheckId;
 
@@ -16,6 +17,8 @@ pub(super) struct CheckResult {
     pub(super) is_busy: Option<bool>,
     /// The transactions that have caused a fallback had ended before the inspection.
     pub(super) have_awaited_ended: bool,
+    /// The transactions that were read before the check, unless one of them is not visible yet.
+    pub(super) visible: Option<PassedCommits>,
     pub(super) inspection: Result<Box<Inspection>, Error>,
 }
 

@@ -3,6 +3,8 @@
 use std::sync::Arc;
 use std::time::{Instant, SystemTime};
 
+use postrider_lookup::broker::check_if_reachable;
+use postrider_postgres::preflight::identity::{Broker, Identity};
 use postrider_postgres::preflight::tables::{self, Unlisted};
 use postrider_postgres::source::Protocol;
 use postrider_postgres::source::watch::{Next, Wait, Watch};
@@ -41,6 +43,7 @@ pub(super) enum Found {
     SlotFree {
         admin: Admin,
         inspection: Box<Inspection>,
+        belongs_to: Box<(Identity, Broker)>,
         sends_backfill: bool,
     },
     Connected(Connected),
@@ -96,6 +99,8 @@ impl Connector {
 
     async fn prepare(&self, admin: Admin) -> Result<Found, Error> {
         let target = &self.settings.target;
+        // This comes first, because the recovery would repair a copy.
+        let belongs_to = Box::new(check_if_reachable(&self.settings.publisher, &admin, target.slot()).await?);
         let (step, seen) = self.settings.driver.run(&admin, target, self.delivered.as_ref()).await?;
         match step {
             Step::SwitchSource => return Ok(Found::Polling),
@@ -128,7 +133,9 @@ impl Connector {
             Step::Stream if inspection.check_backfill_done(target).is_err() => {
                 return Err(Error::Standby { pid: None });
             }
-            _ => Found::SlotFree { admin, inspection, sends_backfill: step == Step::SendBackfill },
+            _ => {
+                Found::SlotFree { admin, inspection, belongs_to, sends_backfill: step == Step::SendBackfill }
+            }
         })
     }
 }
@@ -153,8 +160,8 @@ impl Replication {
 
     pub(super) fn on_attempt(&mut self, found: Found) -> Option<SourceEvent> {
         Some(match found {
-            Found::SlotFree { admin, inspection, sends_backfill } => {
-                self.start_stream(admin, inspection, sends_backfill);
+            Found::SlotFree { admin, inspection, belongs_to, sends_backfill } => {
+                self.start_stream(admin, inspection, *belongs_to, sends_backfill);
                 return None;
             }
             Found::Connected(connected) => self.on_connected(connected),
@@ -179,7 +186,13 @@ impl Replication {
         })
     }
 
-    fn start_stream(&mut self, admin: Admin, inspection: Box<Inspection>, sends_backfill: bool) {
+    fn start_stream(
+        &mut self,
+        admin: Admin,
+        inspection: Box<Inspection>,
+        belongs_to: (Identity, Broker),
+        sends_backfill: bool,
+    ) {
         self.memory.warn_if_synchronous(&inspection);
         self.memory.decoding_failure.on_timeline(inspection.timeline);
         let opened_slot = SlotStart::of(&inspection);
@@ -193,7 +206,8 @@ impl Replication {
         let attempt = Box::pin(async move {
             let standbys = inspection.standbys.clone();
             let connected =
-                Box::pin(open_session(&settings, &admin, inspection, protocol, sends_backfill)).await;
+                Box::pin(open_session(&settings, &admin, inspection, belongs_to, protocol, sends_backfill))
+                    .await;
             // A relay that has lost the race for the slot must inspect it before it follows its position.
             if let Err(error @ Error::Outage(_)) = &connected {
                 watch.finish_attempt(&admin, settings.target.slot(), Wait::after(error)).await;
@@ -225,6 +239,7 @@ async fn open_session(
     settings: &Arc<Settings>,
     admin: &Admin,
     inspection: Box<Inspection>,
+    (identity, broker): (Identity, Broker),
     protocol: Protocol,
     sends_backfill: bool,
 ) -> Result<Connected, Error> {
@@ -252,6 +267,8 @@ async fn open_session(
         fence: Fence::Walsender(walsender_pid),
         server: admin.pinned_server(),
         id_scope: IdScope::Cluster { system_identifier: inspection.system_identifier.clone(), history },
+        identity,
+        broker,
         source_identity,
         tables,
         routes: unlisted.routes().to_vec(),

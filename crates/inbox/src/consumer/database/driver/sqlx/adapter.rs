@@ -36,7 +36,15 @@ impl<H: HandleSqlx> Driver for SqlxDriver<H> {
                 acquired => acquired?,
             };
             let connection =
-                Connection { pooled: Some(pooled), detached: None, handler: Arc::clone(&self.handler) };
+                Connection { pooled: Some(pooled), unpooled: None, handler: Arc::clone(&self.handler) };
+            Ok(Box::new(connection) as Box<dyn RawConnection>)
+        })
+    }
+
+    fn database_outside_pool(&self) -> Answer<'_, Box<dyn RawConnection>> {
+        Box::pin(async move {
+            let unpooled = Some(PgConnection::connect_with(&self.pool.connect_options()).await?);
+            let connection = Connection { pooled: None, unpooled, handler: Arc::clone(&self.handler) };
             Ok(Box::new(connection) as Box<dyn RawConnection>)
         })
     }
@@ -60,8 +68,8 @@ impl Pool for PgPool {
 
 struct Connection<H> {
     pooled: Option<PoolConnection<Postgres>>,
-    /// Keeps the session alive after the connection has left the pool.
-    detached: Option<PgConnection>,
+    /// Takes the place of `pooled` in a connection that was opened outside the pool.
+    unpooled: Option<PgConnection>,
     handler: Arc<H>,
 }
 
@@ -69,8 +77,10 @@ impl<H: HandleSqlx> RawConnection for Connection<H> {
     fn begin(&mut self, read_committed: bool, setup: String) -> Answer<'_, Box<dyn RawTransaction + '_>> {
         Box::pin(async move {
             let isolation = if read_committed { ", isolation level read committed" } else { "" };
-            let pooled = self.pooled.as_mut().ok_or(sqlx::Error::PoolClosed)?;
-            let inner = pooled.begin_with(trusted(format!("begin read write{isolation}; {setup}"))).await?;
+            let connection =
+                self.pooled.as_deref_mut().or(self.unpooled.as_mut()).ok_or(sqlx::Error::PoolClosed)?;
+            let inner =
+                connection.begin_with(trusted(format!("begin read write{isolation}; {setup}"))).await?;
             Ok(Box::new(Transaction { inner, handler: &*self.handler }) as Box<dyn RawTransaction>)
         })
     }
@@ -78,10 +88,6 @@ impl<H: HandleSqlx> RawConnection for Connection<H> {
     /// If a handler has leaked a nested transaction, sqlx would turn the next BEGIN into a savepoint.
     fn is_broken(&self) -> bool {
         self.pooled.as_ref().is_none_or(|pooled| pooled.is_in_transaction())
-    }
-
-    fn leave_pool(&mut self) {
-        self.detached = self.pooled.take().map(PoolConnection::detach);
     }
 
     fn release(mut self: Box<Self>) -> BoxFuture<'static, ()> {
@@ -135,10 +141,10 @@ impl<H: HandleSqlx> RawTransaction for Transaction<'_, H> {
         })
     }
 
-    fn execute<'a>(&'a mut self, statements: &'a str) -> Answer<'a, Option<String>> {
+    fn execute<'a>(&'a mut self, statements: &'a str) -> Answer<'a, ()> {
         Box::pin(async move {
             self.skip_pending_answers().await?;
-            Ok(self.inner.fetch_optional(trusted(statements)).await?.map(|row| row.try_get(0)).transpose()?)
+            Ok(self.inner.execute(trusted(statements)).await.map(drop)?)
         })
     }
 

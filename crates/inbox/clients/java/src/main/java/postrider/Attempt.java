@@ -4,9 +4,8 @@ import static postrider.Workers.throwIfInterrupted;
 
 import java.lang.System.Logger;
 import java.lang.System.Logger.Level;
-import java.nio.charset.StandardCharsets;
 import java.time.Duration;
-import java.util.HexFormat;
+import java.util.ArrayList;
 import java.util.List;
 import java.util.UUID;
 import java.util.concurrent.TimeoutException;
@@ -14,7 +13,6 @@ import java.util.concurrent.atomic.AtomicBoolean;
 import java.util.function.BooleanSupplier;
 import java.util.function.Consumer;
 import java.util.function.Predicate;
-import java.util.stream.IntStream;
 import postrider.Progress.JobResult;
 import postrider.Progress.Rollback;
 import postrider.Result.Kind;
@@ -28,6 +26,9 @@ final class Attempt {
 
     /** For how long batches take turns after one of them had a conflict. */
     private static final Duration TURNS = Duration.ofSeconds(30);
+
+    /** The time limit of a claim that only tests whether the inbox works. */
+    private static final Duration BRIEF_TRIAL = Duration.ofSeconds(3);
 
     private static final String CONTENDED = "another transaction holds this message or its aggregate";
 
@@ -70,7 +71,7 @@ final class Attempt {
 
     /** Throws unless the database accepts a claim. The trial claim is rolled back. */
     void check() throws Exception {
-        tryClaim("");
+        tryClaim(options.statementTimeout());
     }
 
     /**
@@ -100,11 +101,11 @@ final class Attempt {
         } catch (Exception error) {
             results = List.of(new JobResult(first, beforeHandler(error)));
         }
-        long nanos = (System.nanoTime() - started) / Math.max(1, progress.verdicts.size());
+        long nanos = (System.nanoTime() - started) / Math.max(1, progress.reached.size());
         jobs.forEach(job -> job.nanos = nanos);
         var result = results.isEmpty() ? Result.NONE : results.getFirst().result();
         if (result.kind() == Kind.CONFLICT && jobs.size() > 1) {
-            split(first, result.error());
+            split(results.getFirst().job(), result.error());
         } else if (UNCLAIMED.contains(result.kind())) {
             try {
                 notes.cancelNote(first);
@@ -135,11 +136,12 @@ final class Attempt {
         boolean committed = false;
         try {
             boolean takesTurn = jobs.size() > 1 && turnsUntil - System.nanoTime() > 0;
-            committed = transact(claim, progress, takesTurn ? batchLock() : "", (connection, watch) -> {
+            committed = transact(claim, progress, takesTurn, options.statementTimeout(), (connection, watch) -> {
                 if (isStopping.getAsBoolean()) {
                     throw new Rollback(); // This worker has been waiting for a connection or a lock.
                 }
-                progress.handleAll(connection, watch, calls, this::claim, jobs, observed, isStopping,
+                progress.claimOthers(connection, this::claim, jobs);
+                progress.handleAll(connection, watch, calls, jobs, observed, isStopping,
                         () -> onTimeout.accept(watch.timeout()));
             });
         } catch (Calls.TimedOut late) {
@@ -164,9 +166,11 @@ final class Attempt {
         if (progress.failure != null) {
             return blame(progress);
         }
-        return IntStream.range(0, committed ? progress.verdicts.size() : 0)
-                .mapToObj(i -> new JobResult(jobs.get(i), new Result(Kind.valueOf(progress.verdicts.get(i).name()))))
-                .toList();
+        var results = new ArrayList<JobResult>();
+        for (int i = 0; committed && i < progress.verdicts.size(); i++) {
+            results.add(new JobResult(jobs.get(i), new Result(Kind.valueOf(progress.verdicts.get(i).name()))));
+        }
+        return results;
     }
 
     /** Returns the failure, unless an earlier handler of the batch may have caused it. */
@@ -196,20 +200,20 @@ final class Attempt {
     }
 
     /** Claims a message that does not exist, and rolls that back. */
-    private void tryClaim(String prelude) throws Exception {
+    private void tryClaim(Duration limit) throws Exception {
         var message = new Message(UUID.randomUUID().toString(), new byte[0]);
         var trial = Claim.of(inbox, message, new Claim.Origin(queue, false));
-        transact(trial, new Progress(options), prelude, (connection, watch) -> {
+        transact(trial, new Progress(options), false, limit, (connection, watch) -> {
             throw new Rollback();
         });
     }
 
-    /** Runs the statements of the prelude, the claim and the work in a transaction. Returns whether it committed. */
-    private boolean transact(Claim claim, Progress progress, String prelude, Calls.Work work) throws Exception {
-        var setup = Setup.forHandler(options) + prelude + Progress.GUARD;
+    /** Runs the claim and the work in a transaction. Returns whether it committed. */
+    private boolean transact(Claim claim, Progress progress, boolean takesTurn, Duration statementTimeout,
+            Calls.Work work) throws Exception {
         try {
             calls.transact((connection, watch) -> {
-                var verdict = calls.startWithTicket(connection, watch, setup, claim.query().onSupportedInbox())[0];
+                var verdict = calls.startWithClaim(connection, watch, claim, takesTurn, statementTimeout);
                 reporter.databaseWorks();
                 progress.start(verdict);
                 work.run(connection, watch);
@@ -220,20 +224,13 @@ final class Attempt {
         }
     }
 
-    /** Deals with an error of a batch that costs no attempt. The jobs that it reached are now marked as tried. */
+    /** Deals with an error of a batch that costs no attempt. The jobs that are marked as tried then go singly. */
     private void split(Job job, Throwable error) {
-        LOG.log(Level.WARNING, "the batch with " + job + " failed, so its messages are handled singly: "
-                + Query.describe(error));
+        LOG.log(Level.WARNING, "the batch with " + job + " failed, which costs no attempt: " + Query.describe(error));
         if (Query.isConflict(error)) {
             // Concurrent batches that update the same rows would deadlock again and again.
             turnsUntil = System.nanoTime() + TURNS.toNanos();
         }
-    }
-
-    /** Waits for the other batches of this consumer that have taken this lock, in any process. */
-    private String batchLock() {
-        var name = HexFormat.of().formatHex(inbox.consumer().getBytes(StandardCharsets.UTF_8));
-        return "select pg_advisory_xact_lock(1886352245, hashtext('" + name + "'));";
     }
 
     /** Classifies an error of the claim. */
@@ -261,7 +258,7 @@ final class Attempt {
     /** Tells a lock on one message from a problem of the whole inbox, such as a locked table. */
     private boolean acceptsOtherClaims() throws InterruptedException {
         try {
-            tryClaim("set local statement_timeout = '3s';");
+            tryClaim(BRIEF_TRIAL);
             return true;
         } catch (Exception error) {
             throwIfInterrupted(error);

@@ -2,6 +2,7 @@ package postrider;
 
 import java.sql.Connection;
 import java.sql.SQLException;
+import java.time.Duration;
 import java.util.concurrent.TimeoutException;
 import java.util.concurrent.atomic.AtomicReference;
 import javax.sql.DataSource;
@@ -71,7 +72,8 @@ final class Calls {
     String[] callWithProof(Query query) throws Exception {
         var row = new AtomicReference<String[]>();
         transact((database, watch) -> {
-            row.set(startWithTicket(database, watch, Setup.forCall(options, true), query));
+            var answer = start(database, watch, Setup.forCall(options, true), Proof.withTicket(query));
+            row.set(watch.proof.takeTicket(answer));
             if (commitsItself()) {
                 finish(database, watch, "select 1");
             }
@@ -92,12 +94,28 @@ final class Calls {
         return row;
     }
 
-    /** Like {@link #start}, for a transaction whose commit has to be proven. */
-    String[] startWithTicket(Connection database, Watch watch, String setup, Query query) throws SQLException {
-        return watch.proof.takeTicket(start(database, watch, setup, Proof.withTicket(query)));
+    /** Begins a handler's transaction with a claim, keeps its ticket for the proof, and returns the verdict. */
+    String startWithClaim(Connection database, Watch watch, Claim claim, boolean takesTurn, Duration statementTimeout)
+            throws SQLException {
+        long millis = statementTimeout.toMillis();
+        var query = claim.guarded(takesTurn, millis, Setup.idleMillis(options));
+        // The driver would send BEGIN as a request of its own, and the answer to that would wake this thread.
+        boolean begins = owns(database) && !Proof.isInTransaction(database);
+        if (begins) {
+            database.setAutoCommit(true);
+        }
+        String answer;
+        try {
+            answer = start(database, watch, Setup.forHandler(begins, millis), query)[0];
+        } finally {
+            if (begins && !database.isClosed()) {
+                database.setAutoCommit(false); // This sends nothing, and keeps the transaction open.
+            }
+        }
+        return watch.proof.takeTicket(answer.split("@", 2))[0];
     }
 
-    /** Runs the last statement of such a transaction. */
+    /** Runs the last statement of a transaction whose commit has to be proven. */
     void finish(Connection database, Watch watch, String statement) throws SQLException {
         watch.begin(Phase.COMMIT);
         // Any statement fails in an aborted transaction, and the server then skips the commit.
@@ -131,6 +149,11 @@ final class Calls {
         if (transactions instanceof Pool pool) {
             pool.close();
         }
+    }
+
+    /** Whether no pool or ORM of the application has the connection. */
+    boolean owns(Connection database) {
+        return transactions instanceof Pool && database instanceof PGConnection;
     }
 
     /** Whether the library sends the COMMIT, and so needs no question after it. */
@@ -180,8 +203,7 @@ final class Calls {
     private void runWatched(Work work, Connection database, Watch watch) throws Exception {
         watch.attach(database);
         // The library's own idle connections are closed after a failure, but those of another pool may be dead.
-        boolean isOwn = transactions instanceof Pool && database instanceof PGConnection;
-        if (!isOwn && deadlines.distrustsConnections() && !database.isValid(VALIDATION_SECONDS)) {
+        if (!owns(database) && deadlines.distrustsConnections() && !database.isValid(VALIDATION_SECONDS)) {
             deadlines.distrustConnections();
             watch.closeSocket();
             throw new Silence("a connection from the pool does not answer");

@@ -4,7 +4,6 @@ import java.nio.charset.StandardCharsets;
 import java.util.HexFormat;
 import java.util.LinkedHashMap;
 import java.util.List;
-import java.util.stream.Stream;
 
 /**
  * The arguments of a claim.
@@ -73,8 +72,8 @@ record Claim(Inbox inbox, String source, String id, String aggregate, Object seq
     /** The aggregate's name with U+FFFD in place of what PostgreSQL cannot store, or null. */
     static String storableAggregate(Message message) {
         var name = message.aggregate();
-        if (name == null) {
-            return null;
+        if (name == null || isStorable(name)) {
+            return name;
         }
         var storable = new StringBuilder();
         name.codePoints().forEach(
@@ -82,21 +81,47 @@ record Claim(Inbox inbox, String source, String id, String aggregate, Object seq
         return storable.toString();
     }
 
+    /** This is a shortcut, so it may refuse a valid pair of surrogates. */
+    private static boolean isStorable(String name) {
+        for (int i = 0; i < name.length(); i++) {
+            if (name.charAt(i) == 0 || Character.isSurrogate(name.charAt(i))) {
+                return false;
+            }
+        }
+        return true;
+    }
+
     private static Object seqHeader(Inbox inbox, Message message) {
         var header = inbox.checkSequence() ? message.headers().get("aggregate_seq") : null;
         return header != null && message.aggregate() != null ? header : null;
     }
 
-    /** Claims the message, at any isolation level, and returns the verdict. */
+    /** The application's own claim, which works at any isolation level, and returns the verdict. */
     Query query() {
-        return call("select " + function() + "?, ?, ?, null, ?, ?, ?, ?"
-                + (taken == null ? "" : ", taken => " + taken)
-                + ") from set_config('postrider.any_isolation', 'on', true)",
+        return new Query("select postrider.inbox_claim(?, ?, ?, null, ?, ?, ?, ?)"
+                + " from set_config('postrider.any_isolation', 'on', true)",
                 inbox.consumer(), id, source, aggregate, seq, inbox.startAtOne(), hash);
     }
 
-    /** Prepares the claims of a batch. Each is made only when it is fetched from postrider_claims. */
-    static Query declare(List<Claim> claims) {
+    /**
+     * Prepares the transaction for a handler, and claims the message. It returns the verdict, an at sign and the
+     * ticket. The savepoint follows the call, so that a handler's error does not undo the call's settings.
+     *
+     * @param takesTurn whether to wait for the consumer's other batches that take turns, in any process
+     */
+    Query guarded(boolean takesTurn, long statementMillis, long idleMillis) {
+        return new Query("select postrider.inbox_claim_guarded(?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?);"
+                + " savepoint postrider_guard",
+                origin.queue, origin.isSerial, inbox.consumer(), source, inbox.startAtOne(), id,
+                HexFormat.of().formatHex(hash), aggregate, seq, taken, takesTurn, statementMillis, statementMillis,
+                idleMillis);
+    }
+
+    /**
+     * Claims the messages that follow the first of a batch. It returns their verdicts, separated by spaces, and stops
+     * before a message that needs a transaction of its own.
+     */
+    static Query batch(List<Claim> claims) {
         var rows = claims.stream().map(claim -> {
             var row = new LinkedHashMap<String, Object>();
             row.put("id", claim.id);
@@ -106,33 +131,8 @@ record Claim(Inbox inbox, String source, String id, String aggregate, Object seq
             return row;
         });
         var first = claims.getFirst();
-        return first.call("declare postrider_claims no scroll cursor for"
-                + " select " + first.function() + "?, id, ?, null, aggregate, seq, ?, decode(hash, 'hex'))"
-                + " from json_to_recordset(?) as message (id text, aggregate text, seq bigint, hash text)"
-                // Each claim adds one character to a setting. A rollback to a savepoint undoes both.
-                + " where set_config('postrider.claims',"
-                + " concat(current_setting('postrider.claims', true), '.'), true) <> ''",
-                first.inbox.consumer(), first.source, first.inbox.startAtOne(), Json.write(rows.toList()));
-    }
-
-    /**
-     * Returns a statement that fails if a handler has undone a claim, by rolling back to a savepoint of an earlier
-     * handler. The check passes if a handler has ended the whole transaction, because the guard reports that.
-     */
-    static String check(int fetched) {
-        return "select count(current_setting('postrider: a handler has rolled back the claim of a message'))::text"
-                + " from pg_cursors where name = 'postrider_claims'"
-                + " and length(current_setting('postrider.claims', true)) <> " + fetched;
-    }
-
-    /** The start of the call, up to the argument {@code consumer}. */
-    private String function() {
-        return origin != null ? "postrider.inbox_claim_from(?, ?, " : "postrider.inbox_claim(";
-    }
-
-    /** Puts the arguments of {@link #function} before the others. */
-    private Query call(String sql, Object... others) {
-        var first = origin != null ? Stream.<Object>of(origin.queue, origin.isSerial) : Stream.empty();
-        return new Query(sql, Stream.concat(first, Stream.of(others)).toArray());
+        return new Query("select postrider.inbox_claim_batch(?, ?, ?, ?, ?, ?)", first.origin.queue,
+                first.origin.isSerial, first.inbox.consumer(), first.source, first.inbox.startAtOne(),
+                Json.write(rows.toList()));
     }
 }

@@ -106,6 +106,11 @@ public final class Consumer {
         return this;
     }
 
+    /** Lets up to {@code size} messages that have already arrived share a transaction. */
+    public Consumer batches(int size) {
+        return batches(size, Duration.ZERO);
+    }
+
     /** Lets up to {@code size} messages that arrive within {@code wait} share a transaction. */
     public Consumer batches(int size, Duration wait) {
         if (size < 1 || wait.isNegative() || wait.toHours() > 1) {

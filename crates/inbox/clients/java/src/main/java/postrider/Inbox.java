@@ -43,7 +43,7 @@ public record Inbox(String consumer, String source, boolean checkSequence, boole
     }
 
     /**
-     * Commits a lease on a message whose side effect is outside the database.
+     * Commits a lease on a message whose side effect is outside the database. The connection needs auto-commit.
      *
      * @throws RejectedException on a mismatch
      */

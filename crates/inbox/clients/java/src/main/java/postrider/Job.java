@@ -19,7 +19,7 @@ final class Job {
     long received = System.nanoTime();
     boolean running;
     long started;
-    /** A transaction has reached the job before, so it does not join a batch. */
+    /** The job has had a result, or may have made a batch fail, so it does not join another. */
     boolean tried;
 
     // The runner keeps the last result, and the policy's decision about it.

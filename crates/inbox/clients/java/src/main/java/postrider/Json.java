@@ -49,14 +49,15 @@ final class Json {
             json.append(']');
         } else if (value instanceof String string) {
             json.append('"');
-            for (char c : string.toCharArray()) {
+            int copied = 0;
+            for (int i = 0; i < string.length(); i++) {
+                char c = string.charAt(i);
                 if (c < ' ' || c == '"' || c == '\\') {
-                    json.append("\\u").append(HexFormat.of().toHexDigits(c));
-                } else {
-                    json.append(c);
+                    json.append(string, copied, i).append("\\u").append(HexFormat.of().toHexDigits(c));
+                    copied = i + 1;
                 }
             }
-            json.append('"');
+            json.append(string.substring(copied)).append('"');
         } else {
             json.append(value);
         }

@@ -4,13 +4,13 @@ import java.lang.reflect.InvocationTargetException;
 import java.lang.reflect.Method;
 import java.lang.reflect.Proxy;
 import java.sql.Connection;
+import java.sql.ResultSet;
 import java.sql.SQLException;
 import java.sql.Statement;
 import java.util.Set;
 import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.locks.ReadWriteLock;
 import java.util.concurrent.locks.ReentrantReadWriteLock;
-import java.util.stream.Stream;
 import org.postgresql.PGConnection;
 import org.postgresql.PGStatement;
 
@@ -23,9 +23,12 @@ final class Loan implements AutoCloseable {
     private final Connection connection;
     /** The open statements that fetch their rows in portions. A late fetch would abort another transaction. */
     private final Set<Statement> cursors = ConcurrentHashMap.newKeySet();
+    private final PlainStatements observer;
     private boolean returned;
 
-    Loan(Connection database) {
+    /** The observer, which may be null, is told of each call. */
+    Loan(Connection database, PlainStatements observer) {
+        this.observer = observer;
         connection = (Connection) view(database, Connection.class);
     }
 
@@ -39,12 +42,15 @@ final class Loan implements AutoCloseable {
         lock.writeLock().lock();
         returned = true;
         lock.writeLock().unlock();
-        Cleanup.runAll(cursors.stream().<Cleanup.Step<SQLException>>map(cursor -> cursor::close).toList());
+        if (!cursors.isEmpty()) {
+            Cleanup.runAll(cursors.stream().<Cleanup.Step<SQLException>>map(cursor -> cursor::close).toList());
+        }
     }
 
     private Object view(Object target, Class<?> type) {
-        var types = Stream.of(type, PGConnection.class, PGStatement.class).filter(it -> it.isInstance(target));
-        return Proxy.newProxyInstance(Loan.class.getClassLoader(), types.toArray(Class<?>[]::new),
+        var extension = type == Connection.class ? PGConnection.class : PGStatement.class;
+        var types = extension.isInstance(target) ? new Class<?>[] {type, extension} : new Class<?>[] {type};
+        return Proxy.newProxyInstance(Loan.class.getClassLoader(), types,
                 (proxy, method, arguments) -> method.getName().equals("equals") ? proxy == arguments[0]
                         : call(target, method, arguments));
     }
@@ -60,6 +66,9 @@ final class Loan implements AutoCloseable {
                             "the handler has returned, so its database connection can no longer be used", "08003");
                 };
             }
+            if (observer != null) {
+                observer.note(target, method.getName(), arguments);
+            }
             var result = method.invoke(target, arguments);
             if (method.getName().startsWith("execute")) {
                 if (target instanceof Statement statement && statement.getFetchSize() > 0) {
@@ -71,6 +80,8 @@ final class Loan implements AutoCloseable {
             var type = method.getReturnType();
             if (type == Connection.class) {
                 return connection;
+            } else if (observer != null && result instanceof ResultSet rows) {
+                return observer.observe(rows);
             }
             return Statement.class.isAssignableFrom(type) ? view(result, type) : result;
         } catch (InvocationTargetException error) {

@@ -16,6 +16,8 @@ import java.util.Set;
 public record Message(String id, String type, Map<String, Object> headers, byte[] body) {
     private static final BasicProperties NO_PROPERTIES = new BasicProperties();
     private static final Envelope FIRST_DELIVERY = new Envelope(0, false, "", "");
+    /** Finding the algorithm takes longer than hashing a small body. */
+    private static final ThreadLocal<MessageDigest> SHA_256 = ThreadLocal.withInitial(Message::newDigest);
 
     /** Headers that also carry the delivery's details. More components would break record patterns. */
     private static final class Delivered extends AbstractMap<String, Object> {
@@ -32,6 +34,12 @@ public record Message(String id, String type, Map<String, Object> headers, byte[
         @Override
         public Set<Entry<String, Object>> entrySet() {
             return headers.entrySet();
+        }
+
+        /** The inherited method would search all entries. */
+        @Override
+        public Object get(Object name) {
+            return name == null ? super.get(null) : headers.get(name);
         }
 
         @Override
@@ -112,8 +120,12 @@ public record Message(String id, String type, Map<String, Object> headers, byte[
     }
 
     byte[] hash() {
+        return SHA_256.get().digest(body);
+    }
+
+    private static MessageDigest newDigest() {
         try {
-            return MessageDigest.getInstance("SHA-256").digest(body);
+            return MessageDigest.getInstance("SHA-256");
         } catch (NoSuchAlgorithmException error) {
             throw new AssertionError("every Java platform has SHA-256", error);
         }

@@ -16,6 +16,8 @@ import java.util.UUID;
 /**
  * Writes events that the Postrider relay publishes after they are committed. Each method throws
  * {@link IllegalStateException} for a connection in auto-commit mode, and for one whose Spring transaction has ended.
+ *
+ * <p>The payload is JSON text, and the aggregate id is stored as its {@code toString()}.
  */
 public final class Outbox {
     private static final boolean HAS_SPRING =
@@ -45,8 +47,8 @@ public final class Outbox {
 
     /**
      * Also sets other outbox columns by name, such as {@code aggregate_seq}, {@code due_at}, or {@code headers} as
-     * JSON text. {@code traceparent} defaults to the current span of OpenTelemetry. On a handler's thread,
-     * {@code correlation_id} defaults to the message's correlation id, and {@code causation_id} to its id.
+     * the text of a flat JSON object. {@code traceparent} defaults to the current span of OpenTelemetry. On a handler's
+     * own thread, {@code correlation_id} defaults to the message's correlation id, and {@code causation_id} to its id.
      *
      * @throws IllegalArgumentException if no configuration of the relay accepts the headers
      */

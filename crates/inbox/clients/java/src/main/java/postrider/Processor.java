@@ -17,7 +17,7 @@ import javax.sql.DataSource;
  *
  * <p>Inside a framework, give the constructor the handler, call {@link #start} when the application starts, pass each
  * message to {@link #process}, and {@link #close} the processor at the end. For a {@link Consumer}, leave the handler
- * out, because {@link Consumer#run} takes it.
+ * out, because {@link Consumer#run} takes it, or pass the same one to both.
  */
 public final class Processor implements AutoCloseable {
     /** A longer time could overflow PostgreSQL's interval, and would make no difference. */
@@ -39,12 +39,15 @@ public final class Processor implements AutoCloseable {
     private final AtomicBoolean hasWarnedOfTurns = new AtomicBoolean();
     private volatile Retries retries;
 
-    /** Takes a postgres:// or jdbc:postgresql:// URL. */
+    /** Takes a postgres:// or jdbc:postgresql:// URL, which can have libpq's parameters or the JDBC driver's. */
     public Processor(Inbox inbox, Handler handler, String databaseUrl) {
         this(inbox, handler, DatabaseUrl.dataSource(databaseUrl));
     }
 
-    /** Takes a connection for each transaction. It keeps them until it is closed, unless they come from a pool. */
+    /**
+     * Takes a connection for each transaction. It keeps them until it is closed, unless they come from a pool. Set the
+     * driver's {@code loginTimeout}, or a worker can wait for a connection for ever.
+     */
     public Processor(Inbox inbox, Handler handler, DataSource dataSource) {
         this(inbox, handler, new Pool(Objects.requireNonNull(dataSource, "dataSource")));
     }
@@ -144,6 +147,7 @@ public final class Processor implements AutoCloseable {
         return this;
     }
 
+    /** The inbox in which it claims the messages. */
     public Inbox inbox() {
         return inbox;
     }

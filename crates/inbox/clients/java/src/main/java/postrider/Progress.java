@@ -3,23 +3,29 @@ package postrider;
 import java.sql.Connection;
 import java.sql.SQLException;
 import java.util.ArrayList;
+import java.util.Collections;
 import java.util.List;
+import java.util.concurrent.TimeUnit;
 import java.util.function.BooleanSupplier;
 import java.util.function.Function;
+import java.util.stream.Stream;
 import postrider.Judge.Phase;
 import postrider.RejectedException.Reason;
 import postrider.Result.Kind;
 
 /** Runs the claims and handlers of one transaction, and records what happens to them. */
 final class Progress {
-    // A commit runs the query of a held cursor, and this one fails. The cursor and the savepoint exist only in the
+    // The first claim declares a cursor that makes a commit fail, and sets a savepoint. Both exist only in the
     // library's transaction, so they also reveal that a handler has replaced it.
-    static final String GUARD = "declare postrider_guard cursor with hold"
-            + " for select current_setting('postrider: a handler must not commit'); savepoint postrider_guard;";
     private static final String RELEASE_GUARD = "close postrider_guard";
     private static final String EXAMINE = "rollback to savepoint postrider_guard";
-    /** Like the guard, the cursor exists only in the library's transaction, so this cannot commit by itself. */
-    private static final Query CLAIM_NEXT = new Query("fetch postrider_claims");
+    /** This fails if a handler has ended or aborted the transaction, or has undone the work of an earlier one. */
+    private static final String CHECK_BATCH = "move postrider_batch";
+    /**
+     * After this time, a check is never left out. The server's idle timeout runs from the last statement, so the times
+     * of handlers that send nothing would otherwise add up.
+     */
+    private static final long CHECK_PAUSE_NANOS = TimeUnit.SECONDS.toNanos(1);
 
     private static final String ENDED =
             "the handler committed or rolled back, and may have written outside the transaction: ";
@@ -40,13 +46,13 @@ final class Progress {
 
     /** The verdicts of the jobs that have been claimed, which are the first of the batch. */
     final List<Verdict> verdicts = new ArrayList<>();
+    /** The claimed jobs whose turn has come. */
+    final List<Job> reached = new ArrayList<>();
     /** The job whose handler has failed, or null. */
     JobResult failure;
     Suspect suspect = Suspect.DATABASE;
     /** How many handlers have been called. */
     int handlers;
-    /** How many claims have been fetched from the batch's cursor. */
-    private int fetched;
     /** The handler has committed or rolled back. */
     private boolean wasEnded;
     /** The handler has thrown an error. A deadline that passes afterwards is not its cause. */
@@ -65,7 +71,7 @@ final class Progress {
     /** Records the first claim. An implementation of {@link Transactions} may repeat the transaction by itself. */
     void start(String verdict) {
         verdicts.clear();
-        fetched = 0;
+        reached.clear();
         handlers = 0;
         failure = null;
         wasEnded = false;
@@ -82,13 +88,13 @@ final class Progress {
 
     void fail(Job job, Throwable error, State state) {
         wasEnded = state == State.ENDED;
-        failure = new JobResult(job, classify(error, state));
+        failure = singleOut(job, classify(error, state));
     }
 
     /** The results if the time limit is exceeded now. Without any, the messages are handled singly. */
     List<JobResult> afterTimeout(Throwable error) {
         var job = running;
-        return job == null ? List.of() : List.of(new JobResult(job, timedOut(error)));
+        return job == null ? List.of() : List.of(singleOut(job, timedOut(error)));
     }
 
     /**
@@ -105,61 +111,90 @@ final class Progress {
         return failure != null && (failedByItself || wasEnded);
     }
 
-    /**
-     * Handles the first job, which has been claimed, and then claims and handles one job after another.
-     *
-     * <p>The batch ends early at a shutdown, or before a message that cannot be handled now. The work done until then
-     * is committed. After a handler's failure, this sets {@link #failure} and throws {@link Rollback}.
-     */
-    void handleAll(Connection database, Watch watch, Calls calls, Function<Job, Claim> claimOf,
-            List<Job> jobs, Handler handler, BooleanSupplier isStopping, Runnable onTimeout) throws Exception {
-        boolean inHandler = false;
+    /** Claims the jobs after the first in one statement, up to one that needs a transaction of its own. */
+    void claimOthers(Connection database, Function<Job, Claim> claimOf, List<Job> jobs) throws SQLException {
+        var claims = new ArrayList<Claim>();
         try {
-            for (var job : jobs.subList(0, 1 + declareClaims(database, claimOf, jobs.subList(1, jobs.size())))) {
-                if (job != jobs.getFirst() && (isStopping.getAsBoolean() || !claimNext(database, job))) {
-                    break;
+            jobs.subList(1, jobs.size()).forEach(job -> claims.add(claimOf.apply(job)));
+        } catch (RejectedException rejection) {
+            // The error is reported when that message is the first of a transaction.
+        }
+        if (claims.isEmpty()) {
+            return;
+        }
+        suspect = Suspect.BATCH;
+        try {
+            var answer = Claim.batch(claims).fetchFromPrimary(database)[0];
+            if (!answer.isEmpty()) {
+                Stream.of(answer.split(" ")).map(Verdict::parse).forEach(verdicts::add);
+            }
+        } catch (Throwable error) {
+            jobs.subList(0, 1 + claims.size()).forEach(this::reach); // The same batch must not form again.
+            throw error;
+        }
+    }
+
+    /**
+     * Runs the handlers of the claimed jobs, and finishes the transaction, which must not commit unless all have run.
+     *
+     * <p>This throws {@link Rollback} at a shutdown, and after a handler's failure, for which it sets {@link #failure}.
+     */
+    void handleAll(Connection database, Watch watch, Calls calls, List<Job> jobs, Handler handler,
+            BooleanSupplier isStopping, Runnable onTimeout) throws Exception {
+        var claimed = jobs.subList(0, verdicts.size());
+        var plain = claimed.size() > 1 && calls.owns(database) ? new PlainStatements() : null;
+        long checked = System.nanoTime();
+        boolean inHandler = false;
+        boolean endsBatch = false;
+        try {
+            for (var job : claimed) {
+                reach(job);
+                if (lastVerdict() != Verdict.PROCESS) {
+                    continue;
+                } else if (job != claimed.getFirst() && isStopping.getAsBoolean()) {
+                    throw new Rollback();
                 }
-                if (lastVerdict() == Verdict.PROCESS) {
-                    inHandler = true;
-                    handlers++;
-                    running = job;
-                    watch.beginHandler(onTimeout);
-                    callApplication(database, watch, _ -> {
-                        try (var loan = new Loan(database)) {
-                            handler.handle(job.message, loan.connection());
-                        }
-                        if (job != jobs.getLast()) {
-                            requireFree(watch);
-                            calls.transactions.betweenHandlers();
-                        }
-                    });
-                    inHandler = false;
-                    if (suspect == Suspect.DATABASE) {
-                        suspect = Suspect.HANDLER;
+                inHandler = true;
+                handlers++;
+                running = job;
+                watch.beginHandler(onTimeout);
+                callApplication(database, watch, _ -> {
+                    try (var loan = new Loan(database, plain)) {
+                        handler.handle(job.message, loan.connection());
                     }
+                    if (job != claimed.getLast()) {
+                        requireFree(watch);
+                        calls.transactions.betweenHandlers();
+                    }
+                });
+                inHandler = false;
+                if (suspect == Suspect.DATABASE) {
+                    suspect = Suspect.HANDLER;
                 }
-                watch.begin(Phase.LIBRARY);
+                boolean isRecent = System.nanoTime() - checked < CHECK_PAUSE_NANOS;
+                if (claimed.size() > 1 && !(plain != null && isRecent && plain.provesIntact(database))) {
+                    Query.execute(database, CHECK_BATCH);
+                    checked = System.nanoTime();
+                }
             }
-            if (fetched > 0) {
-                Query.execute(database, Claim.check(fetched));
-            }
-            if (verdicts.stream().allMatch(Verdict.DUPLICATE::equals)) {
+            if (Collections.frequency(verdicts, Verdict.DUPLICATE) == verdicts.size()) {
                 watch.proof.foundOnlyDuplicates();
             }
+            endsBatch = claimed.size() > 1;
             calls.finish(database, watch, RELEASE_GUARD);
             running = handlers > 1 ? null : running;
         } catch (Throwable cause) {
-            if (watch.timeout() != null) {
+            if (watch.timeout() != null || cause instanceof Rollback && !inHandler) {
                 throw cause;
             }
             watch.begin(Phase.LIBRARY);
             // The statement after a handler fails like this if the handler has broken or ended the transaction.
-            boolean blamed = inHandler || Query.sqlState(cause).matches("|25P02|25P03|34000");
+            boolean blamed = inHandler || !endsBatch && Query.sqlState(cause).matches("|25P02|25P03|34000");
             if (!blamed || lastVerdict() != Verdict.PROCESS) {
                 throw cause;
             }
             var state = leftCopyOpen ? State.OPEN : examine(database);
-            fail(jobs.get(verdicts.size() - 1), Callbacks.readable(cause), state);
+            fail(reached.getLast(), Callbacks.readable(cause), state);
             throw new Rollback();
         }
     }
@@ -195,35 +230,20 @@ final class Progress {
         return new Result(Kind.TIMED_OUT, Query.describe(error), error);
     }
 
+    /** The verdict of the job that was reached last. */
     private Verdict lastVerdict() {
-        return verdicts.getLast();
+        return verdicts.get(reached.size() - 1);
     }
 
-    /** Prepares the claims of the jobs before the first that cannot be claimed, and returns their number. */
-    private int declareClaims(Connection database, Function<Job, Claim> claimOf, List<Job> jobs) throws SQLException {
-        var claims = new ArrayList<Claim>();
-        try {
-            jobs.forEach(job -> claims.add(claimOf.apply(job)));
-        } catch (RejectedException rejection) {
-            // The error is reported when that message is the first of a transaction.
-        }
-        if (!claims.isEmpty()) {
-            suspect = Suspect.BATCH;
-            jobs.getFirst().tried = true; // The same batch must not form again after an error.
-            Claim.declare(claims).fetch(database);
-        }
-        return claims.size();
-    }
-
-    /** Returns false for a message that must be dealt with on its own. */
-    private boolean claimNext(Connection database, Job job) throws SQLException {
+    private void reach(Job job) {
         job.tried = true;
-        fetched++;
-        try {
-            return verdicts.add(Verdict.parse(CLAIM_NEXT.fetch(database)[0]));
-        } catch (RejectedException | Claim.MustDefer notNow) {
-            return false;
-        }
+        reached.add(job);
+    }
+
+    /** Only the job that has failed needs a transaction of its own. The earlier ones can share one again. */
+    private JobResult singleOut(Job failed, Result result) {
+        reached.forEach(job -> job.tried = job == failed);
+        return new JobResult(failed, result);
     }
 
     /** Classifies an error of the handler or the commit. */

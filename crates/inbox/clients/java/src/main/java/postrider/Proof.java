@@ -73,7 +73,7 @@ final class Proof {
         return new Query(sql.substring(0, last) + extended, query.parameters());
     }
 
-    /** Takes the row of a query from {@link #withTicket}, and returns its own columns. A mock's row has no ticket. */
+    /** Takes a row that ends with the ticket, and returns its other columns. A mock's row has no ticket. */
     String[] takeTicket(String[] row) {
         var last = row[row.length - 1];
         if (last == null || !TICKET_FORMAT.matcher(last).matches()) {

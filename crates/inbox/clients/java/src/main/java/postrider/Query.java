@@ -5,21 +5,26 @@ import java.sql.ResultSet;
 import java.sql.SQLException;
 import java.sql.Types;
 import java.util.Objects;
-import java.util.regex.Pattern;
 import java.util.stream.Stream;
 import org.postgresql.PGStatement;
 
 /** An SQL statement that returns one row, with its parameters. */
 record Query(String sql, Object... parameters) {
-    /** The driver splits a text at its semicolons, and sends each statement as a message of its own. */
-    private static final Pattern START_OF_QUERY = Pattern.compile("(^|;) *(?=select|with)");
-
     /**
      * Marks each query, which Pgpool-II could otherwise send to a standby even inside a transaction. The libraries of
      * all languages mark the same statements. The cases are in crates/inbox/tests/commits.json.
+     *
+     * <p>The driver splits a text at its semicolons, and sends each statement as a message of its own.
      */
     static String onPrimary(String statements) {
-        return START_OF_QUERY.matcher(statements).replaceAll("$1/*NO LOAD BALANCE*/ ");
+        var parts = statements.split(";", -1);
+        for (int i = 0; i < parts.length; i++) {
+            var statement = parts[i].stripLeading();
+            if (statement.startsWith("select") || statement.startsWith("with")) {
+                parts[i] = "/*NO LOAD BALANCE*/ " + statement;
+            }
+        }
+        return String.join(";", parts);
     }
 
     /** Prepends statements without parameters. They are sent in the same round trip, and their results are ignored. */
@@ -28,11 +33,11 @@ record Query(String sql, Object... parameters) {
     }
 
     /**
-     * The same query, which refuses an inbox before version 12. That version added the function. The server resolves
+     * The same query, which refuses an inbox that lacks the function with which the library claims. The server resolves
      * the name when it parses the query, so nothing runs on such an inbox.
      */
     Query onSupportedInbox() {
-        return new Query(sql + " where 'postrider.inbox_rename_queue'::regproc is not null", parameters);
+        return new Query(sql + " where 'postrider.inbox_claim_guarded'::regproc is not null", parameters);
     }
 
     /** The same query, which waits only briefly for a lock, because a handler in another process may hold that. */

@@ -36,6 +36,7 @@ public final class RejectedException extends RuntimeException {
         return new RejectedException(Reason.POISON, text);
     }
 
+    /** Why the message was rejected. */
     public Reason reason() {
         return reason;
     }

@@ -87,27 +87,26 @@ final class Runner {
      */
     void advance(List<Job> jobs, Handler handler, Relief relief) throws InterruptedException {
         var job = jobs.getFirst();
-        job.tried = true;
         conclude(jobs, job.step.action() == Action.WAIT ? attemptInTurn(jobs, handler, relief) : List.of());
     }
 
     /** Records the results of an attempt, and stores the first job if that is its next step. */
     private void conclude(List<Job> jobs, List<JobResult> results) throws InterruptedException {
         for (var ended : results) {
+            ended.job().tried = true;
             ended.job().history.inPlace = staysInPlace(ended.job());
             decide(ended.job(), ended.result());
         }
-        var interrupted = jobs.stream().filter(it -> it.interrupt != null).findFirst().orElse(null);
-        if (interrupted == null) {
-            store(jobs.getFirst());
-            return;
+        for (var job : jobs) {
+            if (job.interrupt != null) {
+                // The job gets no turn of its own, so it is stored now unless it would overtake another.
+                if (jobs.subList(0, jobs.indexOf(job)).stream().noneMatch(it -> Objects.equals(it.key, job.key))) {
+                    store(job);
+                }
+                throw job.interrupt;
+            }
         }
-        // The job gets no turn of its own, so it is stored now unless it would overtake another.
-        var earlier = jobs.subList(0, jobs.indexOf(interrupted));
-        if (earlier.stream().noneMatch(it -> Objects.equals(it.key, interrupted.key))) {
-            store(interrupted);
-        }
-        throw interrupted.interrupt;
+        store(jobs.getFirst());
     }
 
     /** Asks the policy for the job's next step, and reports the result. */

@@ -150,7 +150,8 @@ final class Scheduler {
         } else {
             outages = 0;
         }
-        var settled = batch.stream().filter(Job::isDone).toList();
+        var settled = new ArrayList<>(batch);
+        settled.removeIf(job -> !job.isDone());
         settled.forEach(jobs::remove);
         if (first.returned) {
             dropWaiting();

@@ -12,23 +12,23 @@ final class Setup {
 
     private Setup() {}
 
-    /** The last two settings end a statement whose client is gone. Servers on other systems refuse or log them. */
-    static String forHandler(Options options) {
-        long limit = options.handlerTimeout.toMillis() + MARGIN_MILLIS;
-        return "set transaction read write; " + timeouts(options, limit)
-                + ", case when version() ~ 'linux' then concat(set_config('tcp_user_timeout', '" + limit
-                + "', true), set_config('client_connection_check_interval', '1000', true)) end;";
+    /** The claim makes the other settings. Its own statement timeout would otherwise be the role's. */
+    static String forHandler(boolean begins, long statementMillis) {
+        return (begins ? "begin" : "set transaction") + " read write; set local statement_timeout = " + statementMillis
+                + ";";
+    }
+
+    /** For how long the server lets a handler's transaction wait for its client. */
+    static long idleMillis(Options options) {
+        return options.handlerTimeout.toMillis() + MARGIN_MILLIS;
     }
 
     /** A transaction that needs no proof does not wait for standbys, so its commit has an ordinary deadline. */
     static String forCall(Options options, boolean needsProof) {
-        return "set transaction isolation level read committed read write; " + timeouts(options, SHORT_IDLE_MILLIS)
-                + (needsProof ? ";" : ", set_config('synchronous_commit', 'local', true);");
-    }
-
-    private static String timeouts(Options options, long idleMillis) {
-        return "select set_config('statement_timeout', '" + options.statementTimeout().toMillis() + "', true),"
+        return "set transaction isolation level read committed read write;"
+                + " select set_config('statement_timeout', '" + options.statementTimeout().toMillis() + "', true),"
                 + " set_config('lock_timeout', '0', true),"
-                + " set_config('idle_in_transaction_session_timeout', '" + idleMillis + "', true)";
+                + " set_config('idle_in_transaction_session_timeout', '" + SHORT_IDLE_MILLIS + "', true)"
+                + (needsProof ? ";" : ", set_config('synchronous_commit', 'local', true);");
     }
 }

@@ -35,7 +35,36 @@ final class StoredProperties {
 
     /** The message as it would be after storing it. The copy shares nothing mutable with the original. */
     static Message copy(Message message) {
-        return fromTree(toTree(message), message.body().clone());
+        var properties = message.properties();
+        var headers = exactHeaders(message);
+        if (headers != null) {
+            headers.replaceAll((name, value) -> value instanceof LongString text
+                    ? LongStringHelper.asLongString(text.getBytes().clone()) : read(write(value)));
+        }
+        var time = properties.getTimestamp() == null ? null : new Date(seconds(properties.getTimestamp()) * 1000);
+        var copied = properties.builder().messageId(message.id()).type(type(message)).timestamp(time).headers(headers);
+        var envelope = new Envelope(0, message.redelivered(), Objects.toString(message.envelope().getExchange(), ""),
+                Objects.toString(message.envelope().getRoutingKey(), ""));
+        return Message.of(envelope, copied.build(), message.body().clone());
+    }
+
+    private static String type(Message message) {
+        return "".equals(message.type()) && message.properties().getType() == null ? null : message.type();
+    }
+
+    /** Returns a new map, or null if the message has no table of headers. */
+    private static Map<String, Object> exactHeaders(Message message) {
+        // Only the properties have the exact bytes of a text that is not valid UTF-8.
+        var raw = message.properties().getHeaders();
+        if (raw == null && message.headers().isEmpty()) {
+            return null;
+        }
+        var headers = new LinkedHashMap<>(message.headers());
+        if (raw != null) {
+            headers.replaceAll((name, value) ->
+                    raw.get(name) instanceof LongString exact && exact.toString().equals(value) ? exact : value);
+        }
+        return headers;
     }
 
     private static Map<String, Object> toTree(Message message) {
@@ -45,7 +74,7 @@ final class StoredProperties {
         tree.put("routing_key", message.envelope().getRoutingKey());
         tree.put("redelivered", message.redelivered());
         tree.put("message_id", message.id());
-        tree.put("type", "".equals(message.type()) && properties.getType() == null ? null : message.type());
+        tree.put("type", type(message));
         tree.put("correlation_id", properties.getCorrelationId());
         tree.put("reply_to", properties.getReplyTo());
         tree.put("content_type", properties.getContentType());
@@ -57,14 +86,8 @@ final class StoredProperties {
         tree.put("user_id", properties.getUserId());
         tree.put("app_id", properties.getAppId());
         tree.put("cluster_id", properties.getClusterId());
-        if (properties.getHeaders() != null || !message.headers().isEmpty()) {
-            // Only the properties have the exact bytes of a text that is not valid UTF-8.
-            var raw = Objects.requireNonNullElse(properties.getHeaders(), Map.<String, Object>of());
-            var headers = new LinkedHashMap<>(message.headers());
-            headers.replaceAll((name, value) ->
-                    raw.get(name) instanceof LongString exact && exact.toString().equals(value) ? exact : value);
-            tree.put("headers", writeTable(headers));
-        }
+        var headers = exactHeaders(message);
+        tree.put("headers", headers == null ? null : writeTable(headers));
         tree.values().removeIf(Objects::isNull);
         return tree;
     }

@@ -20,6 +20,7 @@ public interface Transactions {
     /** The claim and the handler. */
     @FunctionalInterface
     interface Work {
+        /** Runs in the transaction of the given connection. */
         void run(Connection database) throws Exception;
     }
 }

@@ -99,7 +99,8 @@ class CommitsTest {
                 }
             };
             subject.processor.runner.advance(jobs, handler);
-            assertTrue(jobs.stream().allMatch(job -> job.tried && job.result == Result.NONE));
+            assertTrue(jobs.stream().allMatch(job -> job.result == Result.NONE));
+            assertEquals(List.of(false, true), jobs.stream().map(job -> job.tried).toList());
 
             // Behind a duplicate, it is the first handler.
             subject.processor.process(jobs.get(0).message, handler);

@@ -47,7 +47,6 @@ class JudgeTest {
     @Test
     void theStatementsAreThoseOfTheTable() throws IOException {
         var options = new Options();
-        assertEquals("set transaction read write; " + statement("handler_setup") + ";", Setup.forHandler(options));
         var call = "set transaction isolation level read committed read write; " + statement("call_setup");
         assertEquals(call + ";", Setup.forCall(options, true));
         assertEquals(call + statement("call_without_proof") + ";", Setup.forCall(options, false));

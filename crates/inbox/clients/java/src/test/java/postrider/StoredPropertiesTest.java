@@ -34,6 +34,17 @@ class StoredPropertiesTest {
     }
 
     @Test
+    void theCopyOfAFrameworksMessageEqualsTheStoredOne() {
+        var properties = new BasicProperties.Builder().messageId("another").timestamp(new Date(7500)).build();
+        Map<String, Object> headers = Map.of("text", "a", "unknown", 'b', "array", new Object[] {1, "c"});
+        for (var message : List.of(new Message("E-1", new byte[0]), new Message(null, null, Map.of(), new byte[0]),
+                new Message("E-1", "placed", headers, new byte[0], properties, new Envelope(9, true, null, null)))) {
+            var stored = StoredProperties.decode(StoredProperties.encode(message), message.body());
+            assertEquals(Driver.dump(stored), Driver.dump(StoredProperties.copy(message)));
+        }
+    }
+
+    @Test
     void theFormatIsTheSharedOne() {
         var written = StoredProperties.encode(new Message("E-1", "", Map.of("n", List.of(7L, "a")), new byte[0]));
         assertEquals(Json.read("""

@@ -1,0 +1,118 @@
+//! Keeps a copy of an outbox, such as that of a staging system, away from the inboxes and queues of the original's consumers.
+//!
+//! Until `postrider identity new` has run, a copy has the original's identity. It then differs in its broker, or in that no relay
+//! has run there. Afterwards, it has an identity that the inbox does not record. An inbox in the outbox's own database is copied
+//! with it, and needs no check.
+
+use postrider_config::{Config, Consumer, InboxLocation};
+use postrider_postgres::preflight::identity::Identity;
+use postrider_postgres::preflight::served_outboxes::{self, ServedOutbox};
+use postrider_postgres::preflight::tables::settings::Recorded;
+use postrider_postgres::{Admin, Error, FatalProblem, Reason};
+use postrider_terminal::notice;
+
+use crate::broker::check_broker;
+
+/// The name of the difference for `--accept-difference`.
+const KEY: &str = "consumer.inbox";
+
+/// Fails if the inbox may belong to another installation. It changes nothing, and the inbox need not be installed.
+pub async fn check(config: &Config, consumer: &Consumer, outbox: &Admin, inbox: &Admin) -> Result<(), Error> {
+    if !matches!(consumer.inbox, InboxLocation::Other(_)) {
+        return Ok(());
+    }
+    Box::pin(check_broker(config, outbox)).await?;
+    if config.accepts_difference(KEY) {
+        return Ok(());
+    }
+    let (slot, name) = (&config.postgres.slot, &consumer.name);
+    let identity = Identity::read(outbox, slot).await?;
+    let served = served_outboxes::read(inbox, name).await?;
+    // Several outboxes can have shared the inbox before it had records, and each adds itself at its next `consumers apply`.
+    if served.is_empty()
+        || served.iter().any(|served| Some(&served.identity) == identity.id.as_ref())
+        || served_outboxes::predates_link(outbox, slot, name).await?
+    {
+        return Ok(());
+    }
+    let describe = |it: &ServedOutbox| {
+        format!("{} (the relay {} of the database {})", it.identity, it.relay, it.database)
+    };
+    let what = format!(
+        "the inbox of the consumer {name:?} in the database {} serves the outbox {}, but this outbox is {}",
+        inbox.server().database(),
+        served.iter().map(describe).collect::<Vec<_>>().join(" and "),
+        identity.id.as_deref().unwrap_or("not set up")
+    );
+    let why = format!(
+        "if this is another installation, such as staging, give the consumer an inbox of its own. Only if that inbox is meant \
+         to serve this outbox too, run postrider consumers apply --accept-difference {KEY}"
+    );
+    Err(FatalProblem::new(Reason::Consumers, what, why).into())
+}
+
+/// Fails if the outbox may be a copy that was given the original's broker. Call it in addition to [`check`] before changing an
+/// inbox's rows. Reading does not need it, so the inboxes can be examined while no relay runs.
+pub async fn check_original(config: &Config, consumer: &Consumer, outbox: &Admin) -> Result<(), Error> {
+    if !matches!(consumer.inbox, InboxLocation::Other(_)) {
+        return Ok(());
+    }
+    refuse_copy(config, outbox, &format!("the inbox of the consumer {:?}", consumer.name)).await
+}
+
+/// Fails if the outbox may be a copy, and the queue whose bindings are about to change may therefore be the original's.
+pub async fn check_queue(config: &Config, queue: &str, outbox: &Admin) -> Result<(), Error> {
+    refuse_copy(config, outbox, &format!("the queue {queue:?}")).await
+}
+
+async fn refuse_copy(config: &Config, outbox: &Admin, place: &str) -> Result<(), Error> {
+    let slot = &config.postgres.slot;
+    if config.runs_relay
+        || config.accepts_difference(KEY)
+        || !Identity::read(outbox, slot).await?.is_recordable
+        || !Recorded::read(outbox, slot).await?.has_moved
+    {
+        return Ok(());
+    }
+    let what = format!(
+        "the database {} may be a copy, and {place} that of the original",
+        outbox.server().database()
+    );
+    let why = format!(
+        "no relay has run in that database since it was copied, restored or restarted. If it is a copy, give it a broker and \
+         inboxes of its own, and run `postrider identity new --yes`. If it is the original, start the relay or add \
+         --accept-difference {KEY}; after a restore, `postrider identity keep --yes` also confirms it"
+    );
+    Err(FatalProblem::new(Reason::Consumers, what, why).into())
+}
+
+/// Records in an installed inbox that it serves this outbox. Call [`check`] first.
+pub async fn record(
+    config: &Config,
+    consumer: &Consumer,
+    outbox: &Admin,
+    inbox: &Admin,
+) -> Result<(), Error> {
+    let (slot, name) = (&config.postgres.slot, &consumer.name);
+    let (InboxLocation::Other(_), Some(identity)) = (&consumer.inbox, Identity::read(outbox, slot).await?.id)
+    else {
+        return Ok(());
+    };
+    if !served_outboxes::read(inbox, name).await?.iter().any(|served| served.identity == identity) {
+        let database = outbox.server().database().to_owned();
+        match served_outboxes::add(inbox, name, &ServedOutbox { identity, relay: slot.clone(), database })
+            .await
+        {
+            Ok(true) => {}
+            Err(Error::Stop(problem)) if problem.reason == Reason::Rights => {
+                notice(&format!(
+                    "the inbox of the consumer {name:?} does not record this outbox, because the login may not write to \
+                     postrider.inbox_outbox; run postrider consumers apply as the inbox's owner"
+                ));
+                return Ok(());
+            }
+            other => return other.map(drop),
+        }
+    }
+    served_outboxes::record_link(outbox, slot, name).await
+}

@@ -1,0 +1,108 @@
+//! An inbox records its outboxes, so that another installation with the same file leaves it alone.
+
+use anyhow::{Context as _, Result, ensure};
+use testenv::Scope;
+use testenv::consumer::Queue;
+
+use super::configured;
+use crate::support::{LIMIT, RelayProcess, TestEnv, command, expect};
+
+const CHANGING: [&str; 6] = [
+    "erase --aggregate order/1 --yes",
+    "prune --older-than 0s --yes",
+    "inbox prune --consumer billing --older-than 30d --yes",
+    "inbox discard --consumer billing --id m-1 --remember --yes",
+    "consumers apply",
+    "consumers start billing",
+];
+
+#[tokio::test]
+async fn staging_leaves_the_inbox_of_production_alone() -> Result<()> {
+    let (production, staging, billing) = tokio::try_join!(
+        TestEnv::new("served"),
+        TestEnv::new("served staging"),
+        Scope::shared("served inbox")
+    )?;
+    let (queue, inbox) = (production.scope.named("billing"), billing.connect().await?);
+    let file = format!(
+        "[[consumer]]\nname = 'billing'\nqueue = '{queue}'\nbind = '#'\ninbox = '{}'\n",
+        billing.admin_url()
+    );
+    let ((original, _first), (other, _second)) =
+        (configured(&production.admin, &file)?, configured(&staging.admin, &file)?);
+    expect(&original, "consumers apply", 0).await?;
+    production.expect_delivery().await?;
+    let old = "insert into postrider.inbox (consumer, message_id, status, completed_at)
+        select 'billing', days, 'completed', now() - days * interval '1 day' from unnest('{1, 50, 60}'::int[]) days";
+    inbox.batch_execute(old).await?;
+    for env in [&production, &staging] {
+        env.execute("select postrider.emit('order', '1', 'placed', '{}')").await?;
+    }
+
+    // Before `identity new`, a copy has everything of the original except its broker.
+    let url = production.scope.amqp_url();
+    let (address, _) = url.rsplit_once('/').context("find the virtual host")?;
+    let copy = original.clone().set("rabbitmq.url", format!("{address}/staging"));
+    for line in CHANGING {
+        let output = command(&copy, line).await?;
+        ensure!(output.code == Some(1) && output.stderr.contains("identity new"), "{line}: {output}");
+        let output = command(&other, line).await?;
+        ensure!(output.code == Some(1) && output.stderr.contains("serves the outbox"), "{line}: {output}");
+    }
+    let mut relay =
+        RelayProcess::start(&other.clone().set("prune.older_than", "1s").set("prune.every_s", "1"))?;
+    relay.wait_log("serves the outbox", LIMIT).await?;
+    relay.expect_drain().await?;
+    let rows: i64 = inbox.query_one("select count(*) from postrider.inbox", &[]).await?.get(0);
+    assert_eq!(rows, 3);
+
+    // A copy that is given only another `postgres.url` has the broker too. Its record names the database in which the relay ran.
+    let (erase, without_broker) = ("erase --aggregate order/2 --yes", original.clone().unset("rabbitmq.url"));
+    let moved =
+        r#"update postrider.relay set coverage = jsonb_set(coverage, '{settings, database}', '"1/1/1"')"#;
+    expect(&without_broker, erase, 0).await?;
+    production.execute(moved).await?;
+    for program in [&original, &without_broker] {
+        for line in [CHANGING[0], CHANGING[2], CHANGING[3]] {
+            ensure!(expect(program, line, 1).await?.1.contains("no relay has run"), "{line}");
+        }
+    }
+    let rows: i64 = inbox.query_one("select count(*) from postrider.inbox", &[]).await?.get(0);
+    assert_eq!(rows, 3);
+    let (narrowed, _narrowed) = configured(&production.admin, &file.replace("'#'", "'order.paid'"))?;
+    let (widened, _widened) = configured(&production.admin, &file.replace("'#'", "['#', 'order.paid']"))?;
+    ensure!(expect(&widened, "consumers apply", 1).await?.1.contains("no relay has run"));
+    for (program, line) in [(&narrowed, "consumers apply"), (&production.admin, "consumers forget billing")] {
+        ensure!(expect(program, line, 1).await?.1.contains("no relay has run"), "{line}");
+        ensure!(expect(program, &format!("{line} --dry-run"), 0).await?.0.contains("would unbind"), "{line}");
+    }
+    expect(&original, "consumers apply", 0).await?;
+    ensure!(expect(&original, "erase --aggregate order/2", 2).await?.0.contains("consumer billing"));
+
+    // The original needs one confirmation, or only its relay.
+    expect(&original, &format!("{erase} --accept-difference consumer.inbox"), 0).await?;
+    expect(&original, "identity keep --yes", 0).await?;
+    expect(&original, erase, 0).await?;
+    production.execute(moved).await?;
+    production.wait_slot_free().await?;
+    let mut relay = production.start_relay().await?;
+    production.wait_acknowledged().await?;
+    relay.expect_drain().await?;
+    expect(&original, erase, 0).await?;
+
+    // An outbox that 0.14.0 has set up needs no record, and a further one needs a confirmation.
+    staging.execute("update postrider.consumer set predates_link = true").await?;
+    expect(&other, erase, 0).await?;
+    staging.execute("delete from postrider.consumer").await?;
+    expect(&other, erase, 1).await?;
+    let (own_queue, _third) =
+        configured(&staging.admin, &file.replace(&queue, &staging.scope.named("billing")))?;
+    expect(&own_queue, "consumers apply --accept-difference consumer.inbox", 0).await?;
+    for (program, env) in [(&original, &production), (&own_queue, &staging)] {
+        expect(program, erase, 0).await?;
+        for suffix in ["", ".parked"] {
+            Queue::existing(&env.scope.amqp_url(), &(env.scope.named("billing") + suffix)).delete().await?;
+        }
+    }
+    Ok(())
+}
