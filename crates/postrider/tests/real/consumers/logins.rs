@@ -154,6 +154,25 @@ async fn each_owner_grants_its_part_and_the_relay_reads_no_payload() -> Result<(
     superuser.batch_execute("revoke connect on database billing from public").await?;
     let report = command(&relay, "doctor").await?.stdout;
     ensure!(report.contains("grant connect on database billing to courier"), "{report}");
+    superuser.batch_execute(&format!("grant connect on database {orders} to owner")).await?;
+    superuser.batch_execute(&format!("revoke connect on database {orders} from public")).await?;
+    let (printed, _) = expect(&job, apply, 1).await?;
+    let left = left_over(&printed);
+    let left: Vec<_> = left.iter().map(|(_, line)| *line).filter(|line| line.starts_with("grant ")).collect();
+    assert_eq!(
+        left,
+        ["ops", "courier"].map(|login| format!("grant connect on database {orders} to {login};"))
+    );
+    superuser.batch_execute(&left.concat()).await?;
+    for (login, database) in [
+        ("courier", orders),
+        ("ops", orders),
+        ("courier", "billing"),
+        ("ops", "billing"),
+        ("billing_app", "billing"),
+    ] {
+        Sql::connect(&url(login, database)).await.with_context(|| format!("{login} in {database}"))?;
+    }
     for suffix in ["", ".parked"] {
         Queue::existing(&env.scope.amqp_url(), &format!("{queue}{suffix}")).delete().await?;
     }

@@ -104,6 +104,8 @@ pub(super) enum What {
     Group,
     Replication,
     MemberOf(String),
+    /// It may connect to this database, which is the one that is examined.
+    Connect(String),
     Schema(String),
     Table(TableName, &'static str),
     /// It may read this column of one of our tables.
@@ -166,6 +168,7 @@ impl Need {
             What::Login(_) | What::Group => json!({"kind": "role"}),
             What::Replication => json!({"kind": "replication"}),
             What::MemberOf(group) => json!({"kind": "member", "member_of": group}),
+            What::Connect(_) => json!({"kind": "database"}),
             What::Schema(schema) => json!({"kind": "schema", "schema": schema, "privilege": "usage"}),
             What::Table(table, privilege) => {
                 json!({"kind": "table", "schema": table.schema, "name": table.table, "privilege": privilege})
@@ -206,6 +209,7 @@ pub(super) fn statement(needs: &[Need]) -> String {
         What::Group => format!("create role {role} nologin"),
         What::Replication => format!("alter role {role} replication"),
         What::MemberOf(group) => format!("grant {} to {role}", quoted(group)),
+        What::Connect(database) => format!("grant connect on database {} to {role}", quoted(database)),
         What::Schema(schema) => format!("grant usage on schema {} to {role}", quoted(schema)),
         What::Table(table, _) => format!("grant {items} on {table} to {role}"),
         What::Column(table, _) => format!("grant select ({items}) on {SCHEMA}.{table} to {role}"),

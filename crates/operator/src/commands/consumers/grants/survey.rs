@@ -38,6 +38,8 @@ pub(super) async fn survey(
         survey.inbox_login(consumer, inbox)?;
     }
     survey.outbox(config, target).await?;
+    let login = survey.login.user().to_owned();
+    survey.admit(outbox, args.operator.iter().chain([&login]));
     for (consumer, inbox) in inboxes {
         Box::pin(survey.inbox(consumer, inbox)).await?;
     }
@@ -99,6 +101,12 @@ impl<'a> Survey<'a> {
             Some(last) => last.needs.extend(new),
             None => self.databases.push(Database { admin: admin.clone(), needs: new }),
         }
+    }
+
+    /// Lets these logins connect. That is missing only if the privilege has been revoked from `PUBLIC`.
+    fn admit<'r>(&mut self, admin: &Admin, logins: impl IntoIterator<Item = &'r String>) {
+        let database = admin.server().database();
+        self.add(admin, logins.into_iter().map(|login| What::Connect(database.to_owned()).of(login)));
     }
 
     /// Whether this login is created on the server of `admin` if it is missing.
@@ -184,12 +192,12 @@ impl<'a> Survey<'a> {
                 self.relay_roles.clone()
             }
             InboxLogin::Same => {
-                operators.extend(self.is_operator.then_some(user));
+                operators.extend(self.is_operator.then(|| user.clone()));
                 self.relay_roles.clone()
             }
-            InboxLogin::SameName if !self.is_operator => vec![user],
+            InboxLogin::SameName if !self.is_operator => vec![user.clone()],
             InboxLogin::SameName | InboxLogin::Own => {
-                operators.push(user);
+                operators.push(user.clone());
                 Vec::new()
             }
         };
@@ -210,6 +218,7 @@ impl<'a> Survey<'a> {
             self.add(inbox, RELAY_IN_INBOX.of(&monitor));
             self.add(inbox, [What::MemberOf(monitor).of(&role)]);
         }
+        self.admit(inbox, self.args.operator.iter().chain(&consumer.postgres_user).chain([&user]));
         Ok(())
     }
 
