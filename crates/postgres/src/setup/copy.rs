@@ -48,8 +48,10 @@ pub async fn check(admin: &Admin, copied: &RelayTarget, own: &RelayTarget) -> Re
     Ok(inspection)
 }
 
-/// Removes the relay that [`check`] has inspected, with its unsent events and its consumers. Its record goes after those, so
-/// that it keeps refusing other brokers if this is interrupted. The relay `own` inherits the decisions not to send an event.
+/// Removes the relay that [`check`] has inspected, with its unsent events and its consumers. The relay `own` inherits the
+/// decisions not to send an event.
+///
+/// The record goes after those steps. If this is interrupted, it keeps refusing other brokers, and the command can be repeated.
 pub async fn remove(
     admin: &Admin,
     copied: &RelayTarget,
@@ -60,6 +62,9 @@ pub async fn remove(
     let stored =
         "delete from postrider.quarantine where slot = $1 and state not in ('discarded', 'cancelled')";
     admin.query_within(WHAT, Operation::Relay, DELETE_TIMEOUT, stored, &text_parameters(&slot)).await?;
+    let inherit = "update postrider.quarantine set slot = $2 where slot = $1 and slot <> $2";
+    let names = [copied.slot(), own.slot()];
+    admin.query_within(WHAT, Operation::Relay, DELETE_TIMEOUT, inherit, &text_parameters(&names)).await?;
     if preflight::has_own_table(admin, "consumer").await? {
         admin
             .execute(WHAT, Operation::Relay, "delete from postrider.consumer where slot = $1", copied.slot())
@@ -67,8 +72,5 @@ pub async fn remove(
     }
     remove_unused(admin, copied, inspection).await?;
     UnsentEvents::delete(admin, copied.slot()).await?;
-    let inherit = "update postrider.quarantine set slot = $2 where slot = $1 and slot <> $2";
-    let names = [copied.slot(), own.slot()];
-    admin.query_within(WHAT, Operation::Relay, DELETE_TIMEOUT, inherit, &text_parameters(&names)).await?;
     Box::pin(guard::remove(admin, copied.slot())).await.map(drop)
 }
