@@ -28,7 +28,7 @@ struct Results {
     failed: usize,
     phases: Phases,
     seconds_by_test: Vec<(f64, String)>,
-    /// The name and the start of the output of each failed test.
+    /// The name and the cause of each failed test.
     failures: Vec<String>,
     /// The number of tests that could not run, by what they lacked.
     not_run: BTreeMap<String, usize>,
@@ -117,10 +117,14 @@ impl Report {
     }
 }
 
-/// The first lines of a failed test's output, without the commands that it ran and without the backtrace.
+/// The first lines of a failed test's error or panic, without the log before it and without the backtrace.
 fn cause(output: &str) -> Vec<&str> {
     let lines = output.lines().take_while(|line| !line.eq_ignore_ascii_case("stack backtrace:"));
-    lines.filter(|line| !line.is_empty() && !line.starts_with("+ ")).take(FAILURE_LINES).collect()
+    let lines: Vec<_> = lines.filter(|line| !line.is_empty() && !line.starts_with("+ ")).collect();
+    // The log of a child process can have such a line too, but the test's own error is printed last.
+    let error = || lines.iter().rposition(|line| line.starts_with("Error: "));
+    let start = lines.iter().position(|line| line.contains(" panicked at ")).or_else(error);
+    lines[start.unwrap_or(0)..].iter().copied().take(FAILURE_LINES).collect()
 }
 
 #[cfg(test)]
@@ -129,8 +133,20 @@ mod tests {
 
     #[test]
     fn the_summary_has_only_the_cause_of_a_failure() {
-        let output = "+ initdb\nError: connect\n\nCaused by:\n    refused\n\nStack backtrace:\n   0: main\n";
-        assert_eq!(cause(output), ["Error: connect", "Caused by:", "    refused"]);
+        for (output, expected) in [
+            (
+                "+ initdb\nError: connect\n\nCaused by:\nStack backtrace:\n0: main",
+                "Error: connect|Caused by:",
+            ),
+            ("Error: of a child\nits log\nError: timed out", "Error: timed out"),
+            (
+                "log\nthread 'a' panicked at a.rs\nwrong\nstack backtrace:",
+                "thread 'a' panicked at a.rs|wrong",
+            ),
+            ("+ cargo clippy\nwarning: unused", "warning: unused"),
+        ] {
+            assert_eq!(cause(output).join("|"), expected);
+        }
     }
 
     #[test]
