@@ -8,6 +8,7 @@
 #[cfg(test)]
 mod tests;
 
+use std::ffi::c_long;
 use std::process::ExitCode;
 
 use clap::Parser;
@@ -20,7 +21,13 @@ use postrider_service::logs;
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
+/// A freed block of this many KiB returns to the system at once. The allocator would otherwise keep it for four seconds, and a
+/// series of large events would need up to twice as much memory. Small objects share blocks of at most 512 KiB, which are kept.
+const LARGE_BLOCK_KIB: c_long = 513;
+
 fn main() -> ExitCode {
+    mimalloc::option_set(mimalloc::sys::mi_option_arena_purge_immediate_size, LARGE_BLOCK_KIB);
+
     // Both TLS clients use the default provider, so it must be installed before the first connection.
     let ring = postrider_credentials::crypto_provider().install_default();
     assert!(ring.is_ok(), "the provider is installed once");
