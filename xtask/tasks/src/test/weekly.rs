@@ -11,11 +11,14 @@ use anyhow::{Result, ensure};
 /// that speed changes, and the servers of those tests get too little CPU time to start.
 const EXCLUSIVE: &str = "inbox/clients conformance::catching_up::every_";
 
-/// In these tests of CI, `consumers start` has to outrun writers whose rate does not depend on the machine's load. The first also
-/// limits how long another consumer waits.
-const EXCLUSIVE_IN_CI: [&str; 2] = [
+/// The other tests that run alone.
+const ALSO_EXCLUSIVE: [&str; 3] = [
+    // `consumers start` has to outrun writers whose rate does not depend on the machine's load. The first test also limits how
+    // long another consumer waits.
     "postrider/real consumers::start::simultaneous_starts",
     "postrider/real model::extended::consumers_are_started_and_edited",
+    // An unoptimised relay sends nine million headers within one of the harness's time limits.
+    "postrider/real consumers::pruning::extended::more_",
 ];
 
 const WEEKLY: &[&str] = &[
@@ -143,7 +146,7 @@ pub(super) fn contains(label: &str) -> bool {
 
 /// Whether the test runs after all others have finished.
 pub(super) fn is_exclusive(label: &str) -> bool {
-    matches(EXCLUSIVE, label) || EXCLUSIVE_IN_CI.iter().any(|entry| matches(entry, label))
+    matches(EXCLUSIVE, label) || ALSO_EXCLUSIVE.iter().any(|entry| matches(entry, label))
 }
 
 /// Returns an error if an entry matches no label, which happens when a listed test is renamed or removed.
