@@ -6,7 +6,7 @@ use postrider_lookup::consumers::routing::RecentRoutes;
 use postrider_lookup::consumers::{connect_inbox, description};
 use postrider_lookup::inbox::inbox_sources;
 use postrider_postgres::consumers::{self, Owed, Record, State};
-use postrider_postgres::{Admin, Error, preflight};
+use postrider_postgres::{Admin, Error, FatalProblem, Reason, preflight};
 use postrider_rabbitmq::{TopologyError, queue_length};
 use postrider_relay::ShellCommand;
 use postrider_service::metrics::Side;
@@ -16,6 +16,7 @@ use super::finding::{Finding, Level};
 use super::list::Code;
 
 const APPLY: &str = "postrider consumers apply";
+const UNREACHABLE: &str = "has an inbox that cannot be reached";
 
 /// A missing schema or privilege is reported by the other checks.
 pub(super) async fn check(admin: &Admin, config: &Config) -> Vec<Finding> {
@@ -110,7 +111,7 @@ async fn find_problem(
         match connect_inbox(config, consumer, admin).await? {
             // A login that may not read the inbox can still see that it exists.
             Some(inbox) if preflight::has_inbox(&inbox).await? => {
-                inbox_sources(&inbox, name).await.map(|_| true)
+                inbox_sources(&inbox, name).await.map(|_| true).map_err(leave_grants_to_apply)
             }
             Some(_) => Ok(false),
             None => Ok::<_, Error>(true),
@@ -121,10 +122,24 @@ async fn find_problem(
         Ok(false) => {
             Some(problem(Level::Error, "has no inbox in its database", "it cannot handle events").fix(APPLY))
         }
-        Err(error) => {
-            Some(problem(Level::Warning, "has an inbox that cannot be reached", &error.to_string()))
+        Err(Error::Stop(stop)) => {
+            let FatalProblem { what, why, cure, .. } = *stop;
+            Some(problem(Level::Warning, UNREACHABLE, &format!("{what}: {why}")).fixes(cure))
         }
+        Err(error) => Some(problem(Level::Warning, UNREACHABLE, &error.to_string())),
     }
+}
+
+/// The usual fix grants the whole table, in which a relay must not read the texts of handlers.
+fn leave_grants_to_apply(mut error: Error) -> Error {
+    if let Error::Stop(problem) = &mut error
+        && problem.reason == Reason::Rights
+    {
+        problem.why =
+            format!("{}; run {APPLY} with --admin, and with --operator for an operator", problem.why);
+        problem.cure.clear();
+    }
+    error
 }
 
 /// Only the management API can show bindings. After its first failure, `asks_api` becomes false.

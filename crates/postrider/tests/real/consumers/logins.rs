@@ -151,9 +151,11 @@ async fn each_owner_grants_its_part_and_the_relay_reads_no_payload() -> Result<(
     superuser.batch_execute("revoke select on postrider.inbox from postrider_monitor_of_billing").await?;
     let report = command(&relay, "doctor").await?.stdout;
     ensure!(report.contains("PR-160") && !report.contains("\"billing\" is set up"), "{report}");
+    ensure!(report.contains("apply with --admin") && !report.contains("grant select on"), "{report}");
     superuser.batch_execute("revoke connect on database billing from public").await?;
     let report = command(&relay, "doctor").await?.stdout;
     ensure!(report.contains("grant connect on database billing to courier"), "{report}");
+    ensure!(!report.contains(r"\n"), "{report}");
     superuser.batch_execute(&format!("grant connect on database {orders} to owner")).await?;
     superuser.batch_execute(&format!("revoke connect on database {orders} from public")).await?;
     let (printed, _) = expect(&job, apply, 1).await?;
