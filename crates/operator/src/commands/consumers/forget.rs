@@ -112,7 +112,7 @@ fn leftovers(Description { name, queue, partitions, has_inbox, .. }: &Descriptio
     }
     if *has_inbox {
         lines.push(
-            "if its database stays, discard its deferred messages, with postgres.url set to that database:"
+            "if its database stays and has deferred messages, discard them, with postgres.url set to that database:"
                 .to_owned(),
         );
         let discard = ShellCommand::new("postrider inbox discard").option("--consumer", name);
