@@ -12,11 +12,13 @@ use anyhow::{Result, ensure};
 const EXCLUSIVE: &str = "inbox/clients conformance::catching_up::every_";
 
 /// The other tests that run alone.
-const ALSO_EXCLUSIVE: [&str; 3] = [
+const ALSO_EXCLUSIVE: [&str; 4] = [
     // `consumers start` has to outrun writers whose rate does not depend on the machine's load. The first test also limits how
     // long another consumer waits.
     "postrider/real consumers::start::simultaneous_starts",
     "postrider/real model::extended::consumers_are_started_and_edited",
+    // Replicas that get no CPU time for a few seconds unsubscribe at the same moment, and exceed this test's delivery limit.
+    "inbox/clients conformance::all::an_outage_of_competing_replicas",
     // An unoptimised relay sends nine million headers within one of the harness's time limits.
     "postrider/real consumers::pruning::extended::more_",
 ];

@@ -125,7 +125,9 @@ pub(super) async fn an_outage_of_competing_replicas_loses_no_message(subject: Su
     for replica in &replicas {
         replica.database.accept().await?;
     }
-    env.wait_handled(60).await?;
+    let handled = env.wait_handled(60).await;
+    let (ids, depth) = (env.text("select string_agg(id, ' ') from handled").await?, env.queue.depth().await?);
+    handled.with_context(|| format!("the queue has {depth} messages, and these were handled: {ids}"))?;
     env.expect_no_failure().await
 }
 
