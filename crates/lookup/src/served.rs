@@ -4,11 +4,11 @@
 //! has run there. Afterwards, it has an identity that the inbox does not record. An inbox in the outbox's own database is copied
 //! with it, and needs no check.
 
-use postrider_config::{Config, Consumer, InboxLocation};
+use postrider_config::{Config, Consumer, InboxLocation, build};
 use postrider_postgres::preflight::identity::Identity;
 use postrider_postgres::preflight::served_outboxes::{self, ServedOutbox};
 use postrider_postgres::preflight::tables::settings::Recorded;
-use postrider_postgres::{Admin, Error, FatalProblem, Reason};
+use postrider_postgres::{Admin, Error, FatalProblem, Reason, preflight};
 use postrider_terminal::notice;
 
 use crate::broker::check_broker;
@@ -66,12 +66,7 @@ pub async fn check_queue(config: &Config, queue: &str, outbox: &Admin) -> Result
 }
 
 async fn refuse_copy(config: &Config, outbox: &Admin, place: &str) -> Result<(), Error> {
-    let slot = &config.postgres.slot;
-    if config.runs_relay
-        || config.accepts_difference(KEY)
-        || !Identity::read(outbox, slot).await?.is_recordable
-        || !Recorded::read(outbox, slot).await?.has_moved
-    {
+    if config.runs_relay || config.accepts_difference(KEY) || !Box::pin(may_be_copy(config, outbox)).await? {
         return Ok(());
     }
     let what = format!(
@@ -84,6 +79,19 @@ async fn refuse_copy(config: &Config, outbox: &Admin, place: &str) -> Result<(),
          --accept-difference {KEY}; after a restore, `postrider identity keep --yes` also confirms it"
     );
     Err(FatalProblem::new(Reason::Consumers, what, why).into())
+}
+
+async fn may_be_copy(config: &Config, outbox: &Admin) -> Result<bool, Error> {
+    if !preflight::has_own_table(outbox, "consumer").await? {
+        return Ok(false);
+    }
+    let recorded = Recorded::read(outbox, &config.postgres.slot).await?;
+    if recorded.has_moved && recorded.is_earlier_release {
+        // Helm runs `consumers apply` beside the previous release's relay.
+        let target = build::target(config).map_err(|error| Error::outage("look for a relay", error))?;
+        return Ok(!preflight::inspect(outbox, &target).await?.has_running_relay());
+    }
+    Ok(recorded.has_moved)
 }
 
 /// Records in an installed inbox that it serves this outbox. Call [`check`] first.

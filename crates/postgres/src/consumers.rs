@@ -90,6 +90,14 @@ pub async fn load(admin: &Admin, slot: &str, section: &Description) -> Result<Re
     Ok(Record { description: section.clone(), patterns: Vec::new(), owner: rows[0].get(0), holds_back: None })
 }
 
+/// Returns the consumers whose queues only release 0.14.0 has bound. Their bindings have no [owner](Record::owner) yet.
+pub async fn without_owner(admin: &Admin, slot: &str) -> Result<Vec<String>, Error> {
+    let statement =
+        "select name from postrider.consumer where slot = $1 and started and binding_owner is null";
+    let rows = admin.query("read the consumers", Operation::Relay, statement, &[slot]).await?;
+    Ok(rows.iter().map(|row| row.get("name")).collect())
+}
+
 async fn has_column(admin: &Admin, name: &str) -> Result<bool, Error> {
     let statement = "select from pg_attribute join pg_class c on c.oid = attrelid
         where c.relnamespace = to_regnamespace('postrider') and c.relname = 'consumer' and attname = $1::text";

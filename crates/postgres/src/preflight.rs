@@ -32,7 +32,7 @@ pub use run::{check, check_polling, inspect};
 pub(crate) use run::{inspect_catalog, record_checkpoint, record_coverage, record_slot};
 pub use schema_version::{has_inbox, require_set_up, require_supported_schema};
 pub use server_faults::known_server_fault;
-pub(crate) use source_kind::has_own_table;
+pub use source_kind::has_own_table;
 pub use source_kind::{
     confirmed, end_of, has_polling_schema, has_polling_triggers, position, require_direct_connection,
     require_source, source, source_end, source_for, source_identity, wal_end,

@@ -102,6 +102,12 @@ impl Inspection {
         self.slot.as_ref()?.active_pid
     }
 
+    /// Whether a relay is reading this database. A slot of that name in another database of the server does not count.
+    pub fn has_running_relay(&self) -> bool {
+        let is_read = |slot: &SlotFacts| slot.is_ours(&self.database) && slot.active_pid.is_some();
+        self.poller().map_or(self.slot.as_ref().is_some_and(is_read), |poller| poller.leased)
+    }
+
     /// The source that the database records. It is the WAL if nothing is recorded.
     pub fn source(&self) -> SourceFacts<'_> {
         self.poller().map_or(SourceFacts::Wal(self.slot.as_ref()), SourceFacts::Polling)

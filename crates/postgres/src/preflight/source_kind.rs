@@ -96,7 +96,7 @@ pub async fn has_polling_schema(admin: &Admin) -> Result<bool, Error> {
 }
 
 /// Whether the schema `postrider` has the table `name`. This reads only the catalog, so it needs no privilege.
-pub(crate) async fn has_own_table(admin: &Admin, name: &str) -> Result<bool, Error> {
+pub async fn has_own_table(admin: &Admin, name: &str) -> Result<bool, Error> {
     admin.exists("read the relay's source", Operation::Relay, RELATION, &[name]).await
 }
 

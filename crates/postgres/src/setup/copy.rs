@@ -26,15 +26,10 @@ pub async fn check(admin: &Admin, copied: &RelayTarget, own: &RelayTarget) -> Re
             removed it, continue with postrider init --existing skip, and add --source polling if it polled";
         return Err(FatalProblem::new(Reason::SlotUnrecorded, what, why).into());
     }
-    let is_read = inspection
-        .slot
-        .as_ref()
-        .is_some_and(|slot| slot.is_ours(&inspection.database) && slot.active_pid.is_some());
-    if inspection.poller().map_or(is_read, |poller| poller.leased)
-        || source::unsendable_lock(admin, name).await?.is_some()
-    {
+    if inspection.has_running_relay() || source::unsendable_lock(admin, name).await?.is_some() {
         let what = format!("the relay {name} is running on this database");
-        let why = "postgres.url may name the original, whose unsent events would be lost; if it names the copy, stop that relay first";
+        let why = "postgres.url may name the original, whose unsent events would be lost; if it names the copy, stop that \
+            relay first, or wait until a polling relay's lease that was copied has expired";
         return Err(FatalProblem::new(Reason::OtherBroker, what, why).into());
     }
     let slot = preflight::inspect(admin, own).await?.slot;

@@ -55,11 +55,8 @@ async fn plan_and_run(config: &Config, args: &ApplyArgs) -> anyhow::Result<ExitC
         result => result?,
     };
     let mut plan = plan(&facts).map_err(ConfigError)?;
-    if !args.dry_run
-        && let Some(step) =
-            plan.steps.iter().find(|step| changes_bindings(&facts.sections[step.section], &step.action))
-    {
-        Box::pin(served::check_queue(config, &facts.sections[step.section].wanted.queue, &admin)).await?;
+    if !args.dry_run {
+        Box::pin(refuse_copy(config, &admin, &facts, &plan)).await?;
     }
     plan.warnings.extend(facts.sections.iter().filter_map(|section| warn_of_exchange(config, section)));
     if config.consumers.is_empty() {
@@ -107,6 +104,21 @@ async fn plan_and_run(config: &Config, args: &ApplyArgs) -> anyhow::Result<ExitC
         ))?;
     }
     Ok(exit_code(is_done))
+}
+
+/// Fails if the plan changes a queue's bindings, and the outbox may be a copy. A consumer of release 0.14.0 gets new bindings
+/// even if its section is unchanged.
+async fn refuse_copy(config: &Config, admin: &Admin, facts: &Facts, plan: &Plan) -> Result<(), Error> {
+    let without_owner = consumers::without_owner(admin, &config.postgres.slot).await?;
+    for step in &plan.steps {
+        let section = &facts.sections[step.section];
+        if changes_bindings(section, &step.action)
+            || (section.has_queue && without_owner.contains(&section.wanted.name))
+        {
+            return served::check_queue(config, &section.wanted.queue, admin).await;
+        }
+    }
+    Ok(())
 }
 
 /// Creating a missing queue does not count, because that must be possible before the relay starts.

@@ -15,7 +15,8 @@ pub struct Recorded {
     pub init: Settings,
     /// The last relay was of release 0.14 or earlier.
     pub is_earlier_release: bool,
-    /// No relay has had a session since this database was restored or copied, or since its server has started.
+    /// No relay has had a session since this database was restored or copied, or since its server has started. A relay of an
+    /// [earlier release](Self::is_earlier_release) does not record its sessions, so this is true even while it runs.
     pub has_moved: bool,
 }
 
@@ -24,11 +25,11 @@ impl Recorded {
     pub async fn read(admin: &Admin, slot: &str) -> Result<Self, Error> {
         let Some(record) = Record::read(admin, slot).await? else { return Ok(Self::default()) };
         let is_earlier_release = record.is_of_earlier_release();
-        // After a rollback, the settings are still those of the later release's relay.
-        let relay = record.settings.filter(|_| !is_earlier_release);
+        let last_database = record.settings.as_ref().map(|relay| &relay.database);
         Ok(Self {
-            has_moved: relay.as_ref().is_some_and(|relay| relay.database != record.database),
-            relay: relay.map(|relay| relay.values),
+            has_moved: last_database.map_or(is_earlier_release, |database| *database != record.database),
+            // After a rollback, the settings are still those of the later release's relay.
+            relay: record.settings.filter(|_| !is_earlier_release).map(|relay| relay.values),
             init: record.init_settings.unwrap_or_default(),
             is_earlier_release,
         })
@@ -37,8 +38,11 @@ impl Recorded {
     /// Makes [`Self::has_moved`] false, as a relay's next session does.
     pub async fn confirm_database(admin: &Admin, slot: &str) -> Result<(), Error> {
         let Some(record) = Record::read(admin, slot).await? else { return Ok(()) };
-        let statement = "update postrider.relay set coverage = jsonb_set(coverage, '{settings, database}', to_jsonb($2::text))
-            where slot = $1";
+        if record.settings.is_none() && !record.is_of_earlier_release() {
+            return Ok(());
+        }
+        let statement = "update postrider.relay set coverage = jsonb_set(coverage, '{settings}',
+            jsonb_build_object('values', coalesce(coverage #> '{settings, values}', '{}'), 'database', $2::text)) where slot = $1";
         admin
             .execute_with(
                 "record the relay's database",

@@ -90,6 +90,22 @@ async fn staging_leaves_the_inbox_of_production_alone() -> Result<()> {
     relay.expect_drain().await?;
     expect(&original, erase, 0).await?;
 
+    // A relay of 0.14.0 does not record its database, so only a running one shows that this is the original.
+    let earlier = r#"update postrider.relay set coverage = coverage - 'settings' || '{"mapping": "hash"}';
+        update postrider.consumer set binding_owner = null, predates_link = true"#;
+    let mut relay = production.start_relay().await?;
+    production.wait_acknowledged().await?;
+    production.execute(earlier).await?;
+    expect(&original, erase, 0).await?;
+    relay.expect_drain().await?;
+    production.wait_slot_free().await?;
+    production.execute(earlier).await?;
+    for line in [CHANGING[0], CHANGING[2], CHANGING[3], "consumers apply"] {
+        ensure!(expect(&original, line, 1).await?.1.contains("no relay has run"), "{line}");
+    }
+    expect(&original, "identity keep --yes", 0).await?;
+    expect(&original, "consumers apply", 0).await?;
+
     // An outbox that 0.14.0 has set up needs no record, and a further one needs a confirmation.
     staging.execute("update postrider.consumer set predates_link = true").await?;
     expect(&other, erase, 0).await?;
