@@ -503,8 +503,10 @@ create or replace function postrider.is_leased(poller postrider.poller) returns 
 language plpgsql set search_path = pg_catalog, pg_temp as $$
 begin
     perform pg_stat_clear_snapshot();
+    -- A copy of the database on the same server has the lease of the original's session.
     return postrider.has_lease(poller, poller.holder) and poller.lease_until > clock_timestamp()
-        and (poller.holder_pid is null or exists (select from pg_stat_activity a where a.pid = poller.holder_pid));
+        and (poller.holder_pid is null
+            or exists (select from pg_stat_activity a where a.pid = poller.holder_pid and a.datname = current_database()));
 end
 $$;
 comment on function postrider.is_leased is

@@ -66,32 +66,40 @@ pub async fn check_queue(config: &Config, queue: &str, outbox: &Admin) -> Result
 }
 
 async fn refuse_copy(config: &Config, outbox: &Admin, place: &str) -> Result<(), Error> {
-    if config.runs_relay || config.accepts_difference(KEY) || !Box::pin(may_be_copy(config, outbox)).await? {
+    if config.runs_relay || config.accepts_difference(KEY) {
         return Ok(());
     }
+    let Some(sign) = Box::pin(sign_of_copy(config, outbox)).await? else { return Ok(()) };
     let what = format!(
         "the database {} may be a copy, and {place} that of the original",
         outbox.server().database()
     );
     let why = format!(
-        "no relay has run in that database since it was copied, restored or restarted. If it is a copy, give it a broker and \
-         inboxes of its own, and run `postrider identity new --yes`. If it is the original, start the relay or add \
-         --accept-difference {KEY}; after a restore, `postrider identity keep --yes` also confirms it"
+        "{sign}. If it is a copy, give it a broker and inboxes of its own, and run `postrider identity new --yes`. If it is the \
+         original, start the relay or add --accept-difference {KEY}; after a restore and `postrider init`, \
+         `postrider identity keep --yes` also confirms it"
     );
     Err(FatalProblem::new(Reason::Consumers, what, why).into())
 }
 
-async fn may_be_copy(config: &Config, outbox: &Admin) -> Result<bool, Error> {
+/// Says why the outbox may be a copy, or returns `None` if a relay has shown that it is the original.
+async fn sign_of_copy(config: &Config, outbox: &Admin) -> Result<Option<&'static str>, Error> {
     if !preflight::has_own_table(outbox, "consumer").await? {
-        return Ok(false);
+        return Ok(None);
     }
-    let recorded = Recorded::read(outbox, &config.postgres.slot).await?;
-    if recorded.has_moved && recorded.is_earlier_release {
-        // Helm runs `consumers apply` beside the previous release's relay.
-        let target = build::target(config).map_err(|error| Error::outage("look for a relay", error))?;
-        return Ok(!preflight::inspect(outbox, &target).await?.has_running_relay());
+    let slot = &config.postgres.slot;
+    let recorded = Recorded::read(outbox, slot).await?;
+    if !recorded.has_moved {
+        return Ok(None);
     }
-    Ok(recorded.has_moved)
+    if !recorded.is_earlier_release {
+        return Ok(Some("no relay has run in that database since it was copied, restored or restarted"));
+    }
+    // Helm runs `consumers apply` beside the previous release's relay. A recent dump can have that relay's lease.
+    let target = build::target(config).map_err(|error| Error::outage("look for a relay", error))?;
+    let is_running = preflight::inspect(outbox, &target).await?.has_running_relay()
+        && !preflight::is_restored(outbox, slot).await?;
+    Ok((!is_running).then_some("no relay is running, and one of release 0.14 does not record its database"))
 }
 
 /// Records in an installed inbox that it serves this outbox. Call [`check`] first.

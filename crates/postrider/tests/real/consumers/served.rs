@@ -101,7 +101,7 @@ async fn staging_leaves_the_inbox_of_production_alone() -> Result<()> {
     production.wait_slot_free().await?;
     production.execute(earlier).await?;
     for line in [CHANGING[0], CHANGING[2], CHANGING[3], "consumers apply"] {
-        ensure!(expect(&original, line, 1).await?.1.contains("no relay has run"), "{line}");
+        ensure!(expect(&original, line, 1).await?.1.contains("no relay is running"), "{line}");
     }
     expect(&original, "identity keep --yes", 0).await?;
     expect(&original, "consumers apply", 0).await?;

@@ -302,6 +302,24 @@ async fn rows_that_were_given_up_stay_so_after_a_restore() -> Result<()> {
     .map(drop)
 }
 
+/// A dump that is restored on the same server has the lease, whose session still exists.
+#[tokio::test]
+async fn a_session_in_another_database_holds_no_lease() -> Result<()> {
+    let scope = TestEnv::scope_with_schema("copied lease").await?;
+    let env = TestEnv::connect(testenv::TestEnv::with_source(scope, BINARY, Source::Polling).await?).await?;
+    let original = Scope::shared("original lease").await?;
+    for (session, expected) in [(env.scope.connect().await?, "true"), (original.connect().await?, "false")] {
+        let pid: i32 = session.query_one("select pg_backend_pid()", &[]).await?.get(0);
+        env.execute(&format!(
+            "update postrider.poller
+             set holder = 'a', holder_pid = {pid}, server_start = pg_postmaster_start_time(), lease_until = 'infinity'"
+        ))
+        .await?;
+        assert_eq!(env.text("select postrider.is_leased(p)::text from postrider.poller p").await?, expected);
+    }
+    Ok(())
+}
+
 mod extended {
     use super::*;
 
