@@ -52,6 +52,42 @@ async fn expect_no_access_to_payloads(courier: &Sql) -> Result<()> {
     Ok(())
 }
 
+/// `apply` logs in as the owner of `billing`, but not as that of `orders`.
+async fn expect_connect_to_be_granted(
+    server: &Postgres,
+    orders: &str,
+    relay: &Program,
+    apply: &str,
+) -> Result<()> {
+    let superuser = server.connect("billing").await?;
+    superuser.batch_execute("revoke connect on database billing from public").await?;
+    let report = command(relay, "doctor").await?.stdout;
+    ensure!(report.contains("grant connect on database billing to courier"), "{report}");
+    ensure!(!report.contains(r"\n"), "{report}");
+    superuser.batch_execute(&format!("grant connect on database {orders} to owner")).await?;
+    superuser.batch_execute(&format!("revoke connect on database {orders} from public")).await?;
+    let (printed, _) = expect(&relay.clone().env("PGPASSWORD", PASSWORD), apply, 1).await?;
+    let left = left_over(&printed);
+    let left: Vec<_> = left.iter().map(|(_, line)| *line).filter(|line| line.starts_with("grant ")).collect();
+    assert_eq!(
+        left,
+        ["ops", "courier"].map(|login| format!("grant connect on database {orders} to {login};"))
+    );
+    superuser.batch_execute(&left.concat()).await?;
+    for (login, database) in [
+        ("courier", orders),
+        ("ops", orders),
+        ("courier", "billing"),
+        ("ops", "billing"),
+        ("billing_app", "billing"),
+    ] {
+        Sql::connect(&server.url(login, PASSWORD, database))
+            .await
+            .with_context(|| format!("{login} in {database}"))?;
+    }
+    Ok(())
+}
+
 /// Nobody but the first session is a superuser. `owner` has the outbox, and the service `billing` has its inbox.
 #[tokio::test]
 async fn each_owner_grants_its_part_and_the_relay_reads_no_payload() -> Result<()> {
@@ -152,29 +188,7 @@ async fn each_owner_grants_its_part_and_the_relay_reads_no_payload() -> Result<(
     let report = command(&relay, "doctor").await?.stdout;
     ensure!(report.contains("PR-160") && !report.contains("\"billing\" is set up"), "{report}");
     ensure!(report.contains("apply with --admin") && !report.contains("grant select on"), "{report}");
-    superuser.batch_execute("revoke connect on database billing from public").await?;
-    let report = command(&relay, "doctor").await?.stdout;
-    ensure!(report.contains("grant connect on database billing to courier"), "{report}");
-    ensure!(!report.contains(r"\n"), "{report}");
-    superuser.batch_execute(&format!("grant connect on database {orders} to owner")).await?;
-    superuser.batch_execute(&format!("revoke connect on database {orders} from public")).await?;
-    let (printed, _) = expect(&job, apply, 1).await?;
-    let left = left_over(&printed);
-    let left: Vec<_> = left.iter().map(|(_, line)| *line).filter(|line| line.starts_with("grant ")).collect();
-    assert_eq!(
-        left,
-        ["ops", "courier"].map(|login| format!("grant connect on database {orders} to {login};"))
-    );
-    superuser.batch_execute(&left.concat()).await?;
-    for (login, database) in [
-        ("courier", orders),
-        ("ops", orders),
-        ("courier", "billing"),
-        ("ops", "billing"),
-        ("billing_app", "billing"),
-    ] {
-        Sql::connect(&url(login, database)).await.with_context(|| format!("{login} in {database}"))?;
-    }
+    expect_connect_to_be_granted(&server, orders, &relay, apply).await?;
     for suffix in ["", ".parked"] {
         Queue::existing(&env.scope.amqp_url(), &format!("{queue}{suffix}")).delete().await?;
     }
