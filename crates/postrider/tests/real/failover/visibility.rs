@@ -22,7 +22,7 @@ const WAL_SENDER_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// The session in which the relay takes snapshots until a commit is visible. A check of the slot takes one too.
 const SAMPLER: &str = "pg_stat_activity where usename = 'postrider_relay' and query like '%pg_snapshot_xip%'
-    and query not like '-- For a check%'";
+    and query not like '%-- For a check%'";
 /// The application's sessions that wait for the standby.
 const WAITERS: &str = "pg_stat_activity where usename = 'postgres' and wait_event = 'SyncRep'";
 const LOCALLY: &str = "set synchronous_commit = local";
