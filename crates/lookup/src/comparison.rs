@@ -173,7 +173,7 @@ impl<'a> Comparison<'a> {
         let rows = absent.len();
         let cases = self.examiner.examine(page, absent).await?;
         self.doubts.has_moved_rows |= self.scan.is_keyless(page) && cases.len() < rows;
-        // A stored message has another id than its row if it was corrected, or if the configuration has changed.
+        // A stored message's id differs from its row's if it was corrected, or if the configuration has changed.
         let stored = cases.iter().map(|case| &case.event).filter(|event| event.stored_at.is_some());
         let stored_ids: Vec<_> = stored.filter_map(|event| event.message_id.as_deref()).collect();
         let traces = self.inbox.traces(stored_ids).await?;

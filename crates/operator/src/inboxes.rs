@@ -26,7 +26,7 @@ pub(crate) async fn connect(config: &Config, name: Option<&str>) -> anyhow::Resu
     Ok(Admin::connect(&server).await?)
 }
 
-/// Like [`connect`], but fails if a described inbox serves another outbox than that of `postgres.url`.
+/// Like [`connect`], but fails if a described inbox does not serve the outbox at `postgres.url`.
 pub(crate) async fn connect_to_change(config: &Config, name: Option<&str>) -> anyhow::Result<Admin> {
     let inbox = connect(config, name).await?;
     if let Some(consumer) = section(config, name)

@@ -22,7 +22,7 @@ pub(crate) fn bound_to(mut settings: Settings, exchange: Option<&str>) -> Result
     Ok(settings)
 }
 
-/// Fails if [`declare`] would refuse the patterns or what exists. It changes and prints nothing.
+/// Fails if [`declare`] would refuse the patterns or an existing queue or exchange. It changes and prints nothing.
 pub(crate) async fn check(settings: &Settings, topology: &Topology) -> anyhow::Result<Vec<Declaration>> {
     Ok(declare_quietly(settings, topology, true).await?.0)
 }

@@ -59,7 +59,7 @@ impl Dependence {
     }
 }
 
-/// Fails if the command would act on other settings or another broker than the relay's, or if their record cannot be read. `is_chosen` says that
+/// Fails if the command has settings or a broker that differ from the relay's, or if their record cannot be read. `is_chosen` says that
 /// the configuration has not named the relay.
 pub(super) async fn compare(command: &Command, config: &Config, is_chosen: bool) -> anyhow::Result<()> {
     // Without a database the command cannot act, and explains that itself.

@@ -17,7 +17,7 @@ const WHAT: &str = "remove the copied relay";
 /// The quarantine can hold a large backlog.
 const DELETE_TIMEOUT: Duration = Duration::from_secs(3600);
 
-/// Fails unless the relay `copied` can be replaced by `own`, which usually has the same name. Returns the state of the former.
+/// Fails unless the relay `copied` can be replaced by `own`, which usually has the same name. Returns the state of `copied`.
 pub async fn check(admin: &Admin, copied: &RelayTarget, own: &RelayTarget) -> Result<Inspection, Error> {
     let (inspection, name) = (preflight::inspect(admin, copied).await?, copied.slot());
     if inspection.record.is_none() {

@@ -25,7 +25,7 @@ struct Evidence {
     progress: HashMap<String, Progress>,
     /// The queue, or why it is unknown. It is read only if the inbox lacks a delivered event.
     queue: Result<QueueLength, String>,
-    /// The inbox may have been pruned of earlier events. It is in microseconds since the Unix epoch.
+    /// The time before which the inbox's records may have been pruned, in microseconds since the Unix epoch.
     pruned_before_us: Option<i64>,
 }
 

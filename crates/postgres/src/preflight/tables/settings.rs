@@ -6,7 +6,7 @@ use crate::connect::admin::Admin;
 use crate::connect::sqlstate::Operation;
 use crate::error::Error;
 
-/// What the database knows about the settings of one relay.
+/// The recorded settings of one relay.
 #[derive(Clone, Debug, Default)]
 pub struct Recorded {
     /// Those of the last relay that has had the slot or the lease. `None` if none has, or if it has recorded none.

@@ -9,7 +9,7 @@ const SCHEMA: &str = "postrider";
 /// The privileges of one kind of role in an inbox.
 pub(super) struct InboxAccess {
     tables: &'static [(&'static str, &'static [&'static str])],
-    /// The tables of which only these columns may be read.
+    /// Tables in which the role may read only the listed columns.
     columns: &'static [(&'static str, &'static [&'static str])],
     functions: &'static [&'static str],
 }
