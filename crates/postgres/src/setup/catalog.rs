@@ -1,6 +1,7 @@
 //! What is installed in the schema `postrider`. Reading it needs no privileges.
 
 use std::collections::HashSet;
+use std::sync::LazyLock;
 
 use serde::Deserialize;
 
@@ -12,6 +13,10 @@ use crate::connect::sqlstate::Operation;
 use crate::error::Error;
 use crate::sql::quote::comma_list;
 use crate::sql::schema::SQL_FILES;
+
+/// The tests of the steps in all files.
+static STEP_TESTS: LazyLock<Vec<&str>> =
+    LazyLock::new(|| SQL_FILES.iter().flat_map(|(_, script)| script::step_tests(script)).collect());
 
 pub(super) struct Catalog {
     installed: Vec<Installed>,
@@ -48,7 +53,7 @@ impl Catalog {
         let installed = rows.iter().map(|row| serde_json::from_str(row.get("object")));
         let installed = installed.collect::<Result<_, _>>().map_err(|error| Error::outage(what, error))?;
 
-        let tests: Vec<_> = SQL_FILES.iter().flat_map(|(_, script)| script::step_tests(script)).collect();
+        let tests = STEP_TESTS.clone();
         let roles = RoleNames::read(admin).await?;
         let evaluate = roles.apply(&format!("select unnest(array[{}]) as is_due", comma_list(&tests)));
         let results = admin.query(what, Operation::Create, &evaluate, &[]).await?;

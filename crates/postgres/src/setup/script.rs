@@ -16,7 +16,7 @@ struct Block<'a> {
     /// The kind and name of the object, if the block is a step. Other blocks only make grants conditional, and the
     /// planner decides by itself which of those apply.
     step: Option<&'a str>,
-    body: String,
+    body: &'a str,
 }
 
 impl<'a> Block<'a> {
@@ -29,7 +29,7 @@ impl<'a> Block<'a> {
             let (test, body) = block.split_once("then\n")?;
             (test, None, body)
         };
-        Some(Self { test: test.trim(), step, body: unindent(body) })
+        Some(Self { test: test.trim(), step, body })
     }
 }
 
@@ -52,9 +52,9 @@ pub(super) fn objects(script: &str, due: &HashSet<&str>) -> Vec<Object> {
     for sql in statements(script) {
         let added = match Block::parse(sql) {
             Some(Block { test, step: Some(step), body }) => {
-                add_step(&mut objects, step, body.trim_end_matches(';'), due.contains(test))
+                add_step(&mut objects, step, unindent(body).trim_end_matches(';'), due.contains(test))
             }
-            Some(Block { body, .. }) => grants_in(&body).map(|grants| objects.extend(grants)),
+            Some(Block { body, .. }) => grants_in(&unindent(body)).map(|grants| objects.extend(grants)),
             None => add(&mut objects, sql),
         };
         added.unwrap_or_else(|| panic!("this statement must be a step with a test of its own: {sql}"));

@@ -7,12 +7,11 @@
 
 use anyhow::{Result, ensure};
 
-/// These tests run about thirty consumers, and load each according to the speed that it had at the start. Beside other tests,
-/// that speed changes, and the servers of those tests get too little CPU time to start.
-const EXCLUSIVE: &str = "inbox/clients conformance::catching_up::every_";
-
-/// The other tests that run alone.
-const ALSO_EXCLUSIVE: [&str; 4] = [
+/// The tests that run alone.
+const EXCLUSIVE: [&str; 5] = [
+    // These tests run about thirty consumers, and load each according to the speed that it had at the start. Beside other tests,
+    // that speed changes, and the servers of those tests get too little CPU time to start.
+    "inbox/clients conformance::catching_up::every_",
     // `consumers start` has to outrun writers whose rate does not depend on the machine's load. The first test also limits how
     // long another consumer waits.
     "postrider/real consumers::start::simultaneous_starts",
@@ -24,16 +23,18 @@ const ALSO_EXCLUSIVE: [&str; 4] = [
 ];
 
 const WEEKLY: &[&str] = &[
-    // These tests run the simulation with more seeds, and the model with more sequences and edits. CI runs a few hundred seeds,
-    // one generated sequence, two short series of edits, and the recorded sequences whose file names contain
-    // "decide", "erase", "mark-" or "timer".
+    // These tests run the simulation with more seeds, and the model with more sequences, rollouts and edits. CI runs a few hundred
+    // seeds, one generated and seven recorded sequences, two generated rollouts, and two short series of edits.
     "relay/simulation extended::many_seeds",
     "postrider/real model::extended::more_",
+    "postrider/real model::extended::recorded_rollouts",
+    "postrider/real gaps::versioned::extended::random_maintenance",
     // These entries repeat fault tests on the current server versions or with polling. CI runs the same tests on the default
     // servers with the WAL source, and repeats other fault tests with polling.
     "postrider/faults * [current servers]",
-    "postrider/faults relay::spilling::a_request* [polling]",
-    "postrider/faults relay::spilling::reading_pauses* [polling]",
+    "postrider/faults relay::spilling::* [polling]",
+    "postrider/faults relay::standby::frozen_* [polling]",
+    "postrider/faults relay::standby::relay_frozen_* [polling]",
     "postrider/faults postgres::outages::survives_a_cut* [polling]",
     // These entries repeat tests of marking with polling. CI runs all of them with the WAL source. With polling, it marks, deletes
     // and prunes rows, holds an acknowledgement back for a receipt, and replaces one poller.
@@ -53,10 +54,20 @@ const WEEKLY: &[&str] = &[
     "postrider/real consumers::deployment::*_as_printed",
     // This test compares 1,300 events that have 7,000 headers each. CI compares 100.
     "postrider/real consumers::pruning::extended::more_",
-    // These tests are slow to repeat on the current server versions. CI runs them on the default servers.
-    "postrider/real cli::getting_started::* [current servers]",
+    // These tests are slow to repeat on the current server versions. CI runs them on the default servers, and repeats those of
+    // replication and of the broker's protocol.
+    "postrider/real cli::* [current servers]",
+    "postrider/real connections::* [current servers]",
     "postrider/real doctor::* [current servers]",
-    "postrider/real gaps::versioned::extended::random_maintenance* [current servers]",
+    "postrider/real gaps::* [current servers]",
+    "postrider/real inbox::* [current servers]",
+    "postrider/real polling::* [current servers]",
+    // These tests are slow to repeat on the newest RabbitMQ. CI runs them on the default one, and repeats the other tests of permissions.
+    "postrider/real consumers::logins::* [next broker]",
+    "postrider/real consumers::start::* [next broker]",
+    // These tests run the scenarios of the consumer loops with the four loops that CI omits. CI runs each scenario with two loops,
+    // and six basic scenarios with all.
+    "inbox/clients conformance::all::*::other_loops",
     // These tests repeat two scenarios through a connection pooler. CI runs both with direct connections, and uses the pooler
     // for half of the consumer loops in most other scenarios.
     "inbox/clients conformance::all::deferred_messages_keep_their_order_through_a_pooler",
@@ -70,8 +81,10 @@ const WEEKLY: &[&str] = &[
     "inbox/clients conformance::all::a_long_outage_blocks_no_standby",
     // This test crashes each loop about thirty times. CI checks that a message is stored before the delivery limit.
     "inbox/clients conformance::all::many_crashes",
-    // These tests take every consumer loop and adapter through all faults under traffic. CI spreads the faults over the loops.
-    EXCLUSIVE,
+    // These tests take the consumer loops and adapters through faults under traffic, and wait for their alerts. CI tests each fault
+    // without traffic, and the alert rules with promtool.
+    "inbox/clients conformance::catching_up::",
+    "inbox/clients alerts::",
     // This test takes a node away from the RabbitMQ cluster of several replicas. CI runs the replicas on a single node.
     "inbox/clients conformance::replicas::a_cluster",
     // These tests repeat scenarios in the complement of each loop's mode. CI runs them in one mode for each loop.
@@ -82,17 +95,16 @@ const WEEKLY: &[&str] = &[
     "inbox/clients conformance::released::other_",
     // These tests run the examples of the latest release's manual. CI runs those of today's manual.
     super::released_examples::TESTS,
-    // Each of these tests installs another ORM or framework. CI runs the same scenarios with one ORM for each language and
-    // with two frameworks.
+    // Each of these tests installs another ORM or framework. CI runs the same scenarios with one ORM for each language.
     "inbox/clients conformance::orms::database_sql",
     "inbox/clients conformance::orms::django",
     "inbox/clients conformance::orms::flask_sqlalchemy",
     "inbox/clients conformance::orms::jpa",
     "inbox/clients conformance::orms::prisma",
     "inbox/clients conformance::orms::sqlalchemy_asyncio",
-    "inbox/clients frameworks::celery",
-    "inbox/clients frameworks::nestjs",
-    "inbox/clients frameworks::spring_amqp",
+    "inbox/clients frameworks::",
+    // These tests build three libraries again from a Git URL. CI builds them from the checkout.
+    "inbox/clients git_urls::",
     // This test lets the connections of HikariCP, Agroal and DBCP go silent several times. CI does so once, with Agroal.
     "inbox/clients packages::several_java_pools",
     // These tests build the manual's examples with the newest versions of their dependencies. CI uses the printed versions.
@@ -111,10 +123,47 @@ const WEEKLY: &[&str] = &[
     "postrider/faults relay::memory::extended::broker_outage",
     "postrider/faults relay::memory::extended::large_transaction",
     "postrider/faults relay::sigterm::extended::a_stop_during_a_backlog",
-    // These tests crash the relay or the broker many times. CI kills a relay three times under load, runs one crash loop, and
-    // kills a relay while it sends spilled events.
+    "postrider/faults relay::memory::extended::huge_row",
+    "postrider/faults relay::memory::extended::large_rows",
+    "postrider/faults relay::spilling::extended::",
+    // These tests fill a database with old rows or many schemas, and measure the work of the commands. CI counts the look-ups of
+    // `prune` and the cost of the inbox's functions.
+    "postrider/real aging::",
+    // These tests handle rows of many megabytes in the commands, with marking and on slow links. CI delivers and quarantines such rows
+    // with both sources.
+    "postrider/real cli::large_events::extended::",
+    "postrider/real messages::untrusted_rows::extended::",
+    "postrider/real replication::large_rows::extended::a_backfill",
+    "postrider/real replication::large_rows::extended::marking_",
+    "postrider/real replication::large_rows::extended::only_",
+    "postrider/real replication::slow_links::",
+    // These tests wait for long timeouts or for all attempts while a server is away or a buffer is full. The first tier has short
+    // outages of both servers, a full queue and an undeliverable event.
+    "postrider/faults postgres::outages::extended::",
+    "postrider/faults quarantine::acknowledgement::extended::",
+    "postrider/faults rabbitmq::backpressure::extended::",
+    "postrider/faults rabbitmq::close_codes::extended::",
+    "postrider/faults rabbitmq::outages::extended::",
+    "postrider/real connections::waiting::extended::",
+    // These tests start further clusters for each case. The first tier has promotions, changed addresses, missing standbys and restores.
+    // CI also runs `pg_upgrade`, the promotions of a pair, and the copies that need a new identity.
+    "postrider/real failover::addresses::extended::",
+    "postrider/real failover::copies::extended::",
+    "postrider/real failover::fleet::",
+    "postrider/real failover::healthy_slots::extended::",
+    "postrider/real failover::standby_settings::extended::",
+    "postrider/real failover::synchronous::extended::",
+    "postrider/real polling::server_moves::extended::",
+    "postrider/real recovery::restore::extended::",
+    // These tests take `doctor` through rare obstacles and other tools. CI applies its documented fixes for the server, the database and the broker.
+    "postrider/real doctor::obstacles::extended::",
+    "postrider/real doctor::other_tools::extended::",
+    // These tests start a Kubernetes API server. CI renders the chart.
+    "postrider/real packaging::helm::extended::the_chart_installs",
+    "postrider/real packaging::helm::rollout::",
+    // These tests crash the relay or the broker many times. CI kills a relay three times under load, and while it sends spilled events.
     "postrider/faults relay::sigkill::extended::",
-    "postrider/faults relay::crash_loop::extended::slot_advances",
+    "postrider/faults relay::crash_loop::extended::",
     "postrider/faults quarantine::crash_during_retry::",
     // Each of these tests starts its own broker with a lower frame or channel limit. CI tests only the lowest value of each.
     "postrider/faults rabbitmq::negotiated_limits::extended::as_many_channels",
@@ -122,18 +171,17 @@ const WEEKLY: &[&str] = &[
     "postrider/faults rabbitmq::negotiated_limits::extended::relay_uses_fewer",
     // This test compares streaming with protocol 1 in longer sequences. CI runs one short sequence on each of three server versions.
     "postrider/real replication::streaming::random::extended::more_",
-    // This test shuts PostgreSQL down while the relay's buffer is full. CI tests the same case with a proxy between them.
-    "postrider/faults postgres::shutdown::versioned::extended::saturated_relay_does_not",
+    // These tests shut PostgreSQL down while the relay's buffer is full. CI does so under load, and without a broker.
+    "postrider/faults postgres::shutdown::versioned::extended::",
     // These tests wait for the default timeouts on hosts that fail or are slow. CI takes the power from one relay and the broker
     // from another, with the WAL source.
     "postrider/faults hosts::doctor::",
     "postrider/faults hosts::healthy::",
     "postrider/faults hosts::locks::",
     "postrider/faults hosts::takeover::extended::every_",
-    // This test spends a minute on round trips. CI hands over to a nearby standby.
-    "postrider/real connections::waiting::extended::a_distant_standby",
-    // This test takes the majority away from a RabbitMQ cluster. CI runs relays against a cluster that loses one node.
+    // These tests take the majority away from a RabbitMQ cluster. CI restarts, freezes and kills a single node.
     "postrider/faults rabbitmq::quorum_loss::",
+    "testenv/extended cluster::",
     // This test downloads the servers as a user without root access does. CI runs that user's demo on the installed servers.
     "testenv/extended servers::unpacked_",
     // These tests check that Postrider and psql accept the same certificate chains and revocation lists. CI makes that
@@ -148,7 +196,7 @@ pub(super) fn contains(label: &str) -> bool {
 
 /// Whether the test runs after all others have finished.
 pub(super) fn is_exclusive(label: &str) -> bool {
-    matches(EXCLUSIVE, label) || ALSO_EXCLUSIVE.iter().any(|entry| matches(entry, label))
+    EXCLUSIVE.iter().any(|entry| matches(entry, label))
 }
 
 /// Returns an error if an entry matches no label, which happens when a listed test is renamed or removed.

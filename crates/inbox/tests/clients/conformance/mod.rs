@@ -66,13 +66,25 @@ suite! {
     sessions::a_transaction_pooler_works_and_keeps_no_state,
 }
 
-/// Declares the tests `conformance::all::SCENARIO`, for scenarios that mostly wait.
+/// Declares the tests `conformance::all::SCENARIO::two_loops` and `other_loops`, for scenarios that mostly wait. CI runs the
+/// first, and the weekly tier runs the second.
 macro_rules! side_by_side {
     ($($group:ident::$scenario:ident,)*) => {
         mod all {
-            $(#[tokio::test]
-            async fn $scenario() -> anyhow::Result<()> {
-                super::side_by_side(stringify!($scenario), super::$group::$scenario).await
+            $(mod $scenario {
+                use crate::conformance::{in_ci, run_chosen, $group};
+
+                const NAME: &str = stringify!($scenario);
+
+                #[tokio::test]
+                async fn two_loops() -> anyhow::Result<()> {
+                    run_chosen(NAME, |kind| in_ci(NAME, kind), $group::$scenario).await
+                }
+
+                #[tokio::test]
+                async fn other_loops() -> anyhow::Result<()> {
+                    run_chosen(NAME, |kind| !in_ci(NAME, kind), $group::$scenario).await
+                }
             })*
         }
     };
@@ -180,11 +192,24 @@ complement! {
     time_limit::a_frozen_process_gives_up_its_message,
 }
 
+/// Whether CI runs a scenario with this loop. Each scenario has two loops, and each loop has about a third of the scenarios.
+fn in_ci(scenario: &str, kind: Loop) -> bool {
+    scenario.len() % 3 == kind as usize % 3
+}
+
 /// Runs a scenario for every loop at once.
 async fn side_by_side(scenario: &str, run: impl AsyncFn(Subject) -> Result<()>) -> Result<()> {
-    let subjects =
-        Loop::selected()?.into_iter().map(|kind| Subject::new(kind, scenario)).collect::<Result<Vec<_>>>()?;
-    run_all(subjects, run).await
+    run_chosen(scenario, |_| true, run).await
+}
+
+/// Runs a scenario for the chosen loops at once.
+async fn run_chosen(
+    scenario: &str,
+    is_chosen: impl Fn(Loop) -> bool,
+    run: impl AsyncFn(Subject) -> Result<()>,
+) -> Result<()> {
+    let loops = Loop::selected()?.into_iter().filter(|kind| is_chosen(*kind));
+    run_all(loops.map(|kind| Subject::new(kind, scenario)).collect::<Result<_>>()?, run).await
 }
 
 /// Runs a scenario for these subjects at once, and names all that fail.

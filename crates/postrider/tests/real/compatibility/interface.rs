@@ -137,6 +137,8 @@ impl Interface {
     }
 
     pub(super) async fn add_sql(&mut self, sql: &Sql) -> Result<()> {
+        // Compiling this query takes several seconds.
+        sql.batch_execute("set jit = off").await?;
         self.0.extend(sql.query(SQL_ENTRIES, &[]).await?.iter().map(|row| row.get(0)));
         Ok(())
     }

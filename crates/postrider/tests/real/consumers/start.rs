@@ -68,12 +68,16 @@ pub(super) async fn delete(queue: &Queue) -> Result<()> {
 }
 
 /// Writes events of one aggregate under its lock. Each transaction gets its id `head_start` seconds before it takes the lock.
+///
+/// The pause between the events grows, because `consumers start` must outrun the writers even on a slow machine.
 pub(super) async fn write(env: &TestEnv, kind: &str, head_start: f64, is_writing: &Cell<bool>) -> Result<()> {
     let sql = env.scope.connect().await?;
+    let began = std::time::Instant::now();
     while is_writing.get() {
+        let pause = 0.03 + began.elapsed().as_secs_f64() / 100.0;
         sql.batch_execute(&format!(
             "begin; select pg_current_xact_id(), pg_sleep({head_start}); select pg_advisory_xact_lock(hashtext('{kind}'));
-             select postrider.emit('{kind}', '1', 'changed', '{{}}'); commit; select pg_sleep(0.03)"
+             select postrider.emit('{kind}', '1', 'changed', '{{}}'); commit; select pg_sleep({pause})"
         ))
         .await?;
     }

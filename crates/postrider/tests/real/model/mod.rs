@@ -15,8 +15,13 @@ mod extended {
         Runner::start(env!("CARGO_BIN_EXE_postrider"), &Scope::shared("model").await?.amqp_url()).await
     }
 
-    /// The words in the file names of the sequences that CI runs. The weekly workflow runs the others.
-    const IN_CI: [&str; 4] = ["decide", "erase", "mark-", "timer"];
+    /// The sequences that CI runs. The weekly tier runs the others.
+    const IN_CI: [&str; 4] = [
+        "cancel-unread-timer.txt",
+        "decide-during-traffic.txt",
+        "erase-spilled-event.txt",
+        "mark-changed-row-is-kept.txt",
+    ];
 
     async fn run_generated(count: usize) -> Result<()> {
         let (mut runner, mut generator) = (runner().await?, Generator::new(1, &[]));
@@ -33,7 +38,7 @@ mod extended {
     }
 
     async fn run_recorded(in_ci: bool) -> Result<()> {
-        run_named(|name| IN_CI.iter().any(|word| name.contains(word)) == in_ci, !in_ci).await
+        run_named(|name| IN_CI.contains(&name) == in_ci, !in_ci).await
     }
 
     async fn run_named(is_chosen: impl Fn(&str) -> bool, verifies: bool) -> Result<()> {
