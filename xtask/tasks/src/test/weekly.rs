@@ -72,9 +72,13 @@ const WEEKLY: &[&str] = &[
     // for half of the consumer loops in most other scenarios.
     "inbox/clients conformance::all::deferred_messages_keep_their_order_through_a_pooler",
     "inbox/clients conformance::all::faults_have_the_same_results_in_every_mode_through_a_pooler",
-    // These tests run every adapter with each of its drivers behind PgBouncer and Pgpool-II, and through a restart.
-    // CI runs three of them without the restart.
+    // These tests run the adapters with their drivers behind PgBouncer and Pgpool-II, and through a restart. CI runs half of the
+    // loops through PgBouncer, and the Rust helpers behind both poolers.
     "inbox/clients conformance::poolers::every_",
+    "inbox/clients conformance::poolers::some_",
+    // These tests start private servers for all six loops. CI runs the loops with TLS, and through outages of both servers.
+    "inbox/clients conformance::private_ca::",
+    "inbox/clients conformance::outages::a_standby_database",
     // This test takes the database away from four competing replicas. CI does so for an active consumer and its standby.
     "inbox/clients conformance::all::an_outage_of_competing_replicas",
     // This test keeps the database away from a standby for 100 seconds. CI does so for 25 seconds.
@@ -91,8 +95,8 @@ const WEEKLY: &[&str] = &[
     "inbox/clients conformance::complement::",
     // This test keeps a synchronous standby away for three minutes. CI makes the same checks for 40 seconds.
     "inbox/clients conformance::synchronous_commit::sessions_stay_bounded",
-    // These tests build more libraries of the latest release. CI runs its Python library.
-    "inbox/clients conformance::released::other_",
+    // These tests build the libraries of the latest release. CI checks that the SQL functions keep their released signatures.
+    "inbox/clients conformance::released::",
     // These tests run the examples of the latest release's manual. CI runs those of today's manual.
     super::released_examples::TESTS,
     // Each of these tests installs another ORM or framework. CI runs the same scenarios with one ORM for each language.
@@ -103,8 +107,9 @@ const WEEKLY: &[&str] = &[
     "inbox/clients conformance::orms::prisma",
     "inbox/clients conformance::orms::sqlalchemy_asyncio",
     "inbox/clients frameworks::",
-    // These tests build three libraries again from a Git URL. CI builds them from the checkout.
+    // These tests build libraries again, from a Git URL or from a clone without links. CI builds them from the checkout.
     "inbox/clients git_urls::",
+    "inbox/clients packages::java_packages_the_sql_files",
     // This test lets the connections of HikariCP, Agroal and DBCP go silent several times. CI does so once, with Agroal.
     "inbox/clients packages::several_java_pools",
     // These tests build the manual's examples with the newest versions of their dependencies. CI uses the printed versions.
@@ -146,13 +151,14 @@ const WEEKLY: &[&str] = &[
     "postrider/faults rabbitmq::outages::extended::",
     "postrider/real connections::waiting::extended::",
     // These tests start further clusters for each case. The first tier has promotions, changed addresses, missing standbys and restores.
-    // CI also runs `pg_upgrade`, the promotions of a pair, and the copies that need a new identity.
+    // CI also runs the promotions of a pair, and the copies that need a new identity.
     "postrider/real failover::addresses::extended::",
     "postrider/real failover::copies::extended::",
     "postrider/real failover::fleet::",
     "postrider/real failover::healthy_slots::extended::",
     "postrider/real failover::standby_settings::extended::",
     "postrider/real failover::synchronous::extended::",
+    "postrider/real failover::upgrade::",
     "postrider/real polling::server_moves::extended::",
     "postrider/real recovery::restore::extended::",
     // These tests take `doctor` through rare obstacles and other tools. CI applies its documented fixes for the server, the database and the broker.
@@ -184,10 +190,12 @@ const WEEKLY: &[&str] = &[
     "testenv/extended cluster::",
     // This test downloads the servers as a user without root access does. CI runs that user's demo on the installed servers.
     "testenv/extended servers::unpacked_",
-    // These tests check that Postrider and psql accept the same certificate chains and revocation lists. CI makes that
-    // comparison only for single certificates and for the connection parameters.
+    // These tests compare Postrider with psql for each connection parameter, certificate chain and revocation list, and try each
+    // login method. CI makes the comparison for single certificates and for the forms of a URL.
     "postrider/real connections::libpq::extended::certificate_chains",
+    "postrider/real connections::libpq::extended::every_parameter",
     "postrider/real connections::libpq::extended::revocation_lists",
+    "postrider/real connections::tls::extended::",
 ];
 
 pub(super) fn contains(label: &str) -> bool {

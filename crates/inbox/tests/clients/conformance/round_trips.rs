@@ -1,10 +1,8 @@
 //! How many requests a message costs. Unlike a rate, this does not depend on the machine or its load.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::sync::mpsc;
 
-use anyhow::{Result, ensure};
-use testenv::consumer::Publisher;
+use anyhow::{Context as _, Result};
 use testenv::{Direction, LIMIT, Link};
 
 use crate::env::{TestEnv, message};
@@ -13,45 +11,48 @@ use crate::modes::Mode;
 
 /// Counts the requests to PostgreSQL for one message, including those of its handler.
 ///
-/// A single count can be too high, because a first use prepares statements, and a loop
-/// polls for retries. It can be too low, because the requests after a commit may be counted for the next
-/// message. The result is therefore the lowest count that three consecutive messages have had. The counting ends early
+/// A count runs from the claim of one message to the claim of the next, which is already waiting. It can be too high, because a
+/// first use prepares statements, and a loop polls for retries. The result is therefore the lowest count. The counting ends early
 /// once that has reached `expected`.
 pub(super) async fn count(env: &TestEnv, database: &Link, expected: usize) -> Result<usize> {
     count_for(1, env, database, expected).await
 }
 
-/// Like [`count`], for a group of messages that are sent together.
+/// Like [`count`], for groups of messages that are handled together.
 async fn count_for(messages: usize, env: &TestEnv, database: &Link, expected: usize) -> Result<usize> {
-    let requests = Arc::new(AtomicUsize::new(0));
-    let counter = Arc::clone(&requests);
-    // A request ends with a Sync or a simple Query. The predicate only counts and never cuts.
+    const GROUPS_PER_ROUND: usize = 5;
+    let prefix = |group: usize| format!("counted-{group}-");
+    let (sender, counts) = mpsc::channel();
+    let (mut next_group, mut requests) = (0, 0);
+    // The predicate only counts and never cuts.
     let _armed = database.cut_inside_frame(Direction::ToServer, move |frame| {
-        counter.fetch_add(usize::from(matches!(frame.kind, b'S' | b'Q')), Relaxed);
+        if String::from_utf8_lossy(&frame.payload).contains(&prefix(next_group)) {
+            if next_group > 0 {
+                sender.send(requests).ok();
+            }
+            (next_group, requests) = (next_group + 1, 0);
+        }
+        // A request ends with a Sync or a simple Query.
+        requests += usize::from(matches!(frame.kind, b'S' | b'Q'));
         false
     });
-    // On a busy machine, a connection for each message would take so long that every count included a poll.
-    let mut publisher = Publisher::open(env.queue.url()).await?;
-    let mut lowest = usize::MAX;
-    let mut counts = Vec::new();
-    for number in 0..100 {
-        let group = (0..messages).map(|place| message(&format!("counted-{messages}-{number}-{place}")));
-        publisher.publish("", env.queue.name(), group.collect()).await?;
+    let mut lowest = None;
+    for round in 0..20 {
+        let groups = round * GROUPS_PER_ROUND..(round + 1) * GROUPS_PER_ROUND;
+        let sent = groups.end * messages;
+        let ids =
+            groups.flat_map(|group| (0..messages).map(move |place| format!("{}{place}", prefix(group))));
+        env.send(ids.map(|id| message(&id))).await?;
         env.wait_until(&format!(
-            "select count(*) = {messages} from postrider.inbox where message_id ^@ 'counted-{messages}-{number}-'"
+            "select count(*) = {sent} from postrider.inbox where message_id ^@ 'counted-'"
         ))
         .await?;
-        let latest = requests.swap(0, Relaxed);
-        counts.push(latest);
-        if counts.ends_with(&[latest; 3]) {
-            lowest = lowest.min(latest);
-        }
-        if lowest <= expected {
+        lowest = counts.try_iter().chain(lowest).min();
+        if lowest.is_some_and(|lowest| lowest <= expected) {
             break;
         }
     }
-    ensure!(lowest < usize::MAX, "the number of requests keeps changing: {counts:?}");
-    Ok(lowest)
+    lowest.context("find the claims among the requests")
 }
 
 pub(super) async fn a_message_needs_two_round_trips_besides_its_handler(subject: Subject) -> Result<()> {
