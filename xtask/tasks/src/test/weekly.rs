@@ -107,7 +107,8 @@ const WEEKLY: &[&str] = &[
     "inbox/clients conformance::orms::prisma",
     "inbox/clients conformance::orms::sqlalchemy_asyncio",
     "inbox/clients frameworks::",
-    // These tests build libraries again, from a Git URL or from a clone without links. CI builds them from the checkout.
+    // These tests build libraries from a Git URL or from a clone without links, and run the manual's Rust service. CI builds the
+    // libraries from the checkout.
     "inbox/clients git_urls::",
     "inbox/clients packages::java_packages_the_sql_files",
     // This test lets the connections of HikariCP, Agroal and DBCP go silent several times. CI does so once, with Agroal.
@@ -118,7 +119,7 @@ const WEEKLY: &[&str] = &[
     // examples, and applies the SQL files with Alembic.
     "inbox/clients testing::helpers_work_inside",
     "inbox/clients testing::sql_files_run_inside_the_transactions_of_more",
-    // These tests run the Rust loop beside a neighbour with sqlx 0.9. CI does so with 0.8, and runs the manual's service with 0.9.
+    // These tests run the Rust loop beside a neighbour with sqlx 0.9. CI does so with 0.8.
     "inbox/real consumer::neighbour::extended::",
     // These tests use many events. CI lists a small quarantine, measures the relay's memory with a few large rows, and stops a
     // relay under a steady load.
