@@ -65,8 +65,8 @@ const WEEKLY: &[&str] = &[
     // These tests are slow to repeat on the newest RabbitMQ. CI runs them on the default one, and repeats the other tests of permissions.
     "postrider/real consumers::logins::* [next broker]",
     "postrider/real consumers::start::* [next broker]",
-    // These tests run the scenarios of the consumer loops with the four loops that CI omits. CI runs each scenario with two loops,
-    // and six basic scenarios with all.
+    // CI runs each of these scenarios with two consumer loops, and these tests run it with the other four. CI also runs six basic
+    // scenarios with every loop.
     "inbox/clients conformance::all::*::other_loops",
     // These tests repeat two scenarios through a connection pooler. CI runs both with direct connections, and uses the pooler
     // for half of the consumer loops in most other scenarios.
@@ -85,8 +85,8 @@ const WEEKLY: &[&str] = &[
     "inbox/clients conformance::all::a_long_outage_blocks_no_standby",
     // This test crashes each loop about thirty times. CI checks that a message is stored before the delivery limit.
     "inbox/clients conformance::all::many_crashes",
-    // These tests take the consumer loops and adapters through faults under traffic, and wait for their alerts. CI tests each fault
-    // without traffic, and the alert rules with promtool.
+    // These tests inject faults while the consumer loops and adapters handle traffic, and wait for their alerts. CI tests the faults
+    // without traffic, and checks the alert rules with promtool.
     "inbox/clients conformance::catching_up::",
     "inbox/clients alerts::",
     // This test takes a node away from the RabbitMQ cluster of several replicas. CI runs the replicas on a single node.
@@ -132,8 +132,8 @@ const WEEKLY: &[&str] = &[
     "postrider/faults relay::memory::extended::huge_row",
     "postrider/faults relay::memory::extended::large_rows",
     "postrider/faults relay::spilling::extended::",
-    // These tests fill a database with old rows or many schemas, and measure the work of the commands. CI counts the look-ups of
-    // `prune` and the cost of the inbox's functions.
+    // These tests fill a database with old rows or many schemas, and measure the work of the commands. CI limits the number of
+    // index searches in `prune`, and the work of the inbox's functions.
     "postrider/real aging::",
     // These tests handle rows of many megabytes in the commands, with marking and on slow links. CI delivers and quarantines such rows
     // with both sources.
@@ -143,7 +143,7 @@ const WEEKLY: &[&str] = &[
     "postrider/real replication::large_rows::extended::marking_",
     "postrider/real replication::large_rows::extended::only_",
     "postrider/real replication::slow_links::",
-    // These tests wait for long timeouts or for all attempts while a server is away or a buffer is full. The first tier has short
+    // These tests wait for long timeouts or for all attempts while a server is away or a buffer is full. The first tier tests short
     // outages of both servers, a full queue and an undeliverable event.
     "postrider/faults postgres::outages::extended::",
     "postrider/faults quarantine::acknowledgement::extended::",
@@ -151,8 +151,8 @@ const WEEKLY: &[&str] = &[
     "postrider/faults rabbitmq::close_codes::extended::",
     "postrider/faults rabbitmq::outages::extended::",
     "postrider/real connections::waiting::extended::",
-    // These tests start further clusters for each case. The first tier has promotions, changed addresses, missing standbys and restores.
-    // CI also runs the promotions of a pair, and the copies that need a new identity.
+    // These tests start further clusters for each case. The first tier tests promotions, changed addresses, missing standbys and restores.
+    // CI also tests a promotion with a standby relay, and `identity new` on a copied database.
     "postrider/real failover::addresses::extended::",
     "postrider/real failover::copies::extended::",
     "postrider/real failover::fleet::",
@@ -162,13 +162,15 @@ const WEEKLY: &[&str] = &[
     "postrider/real failover::upgrade::",
     "postrider/real polling::server_moves::extended::",
     "postrider/real recovery::restore::extended::",
-    // These tests take `doctor` through rare obstacles and other tools. CI applies its documented fixes for the server, the database and the broker.
+    // These tests run `doctor` on rare problems, and beside other replication tools and Pgpool-II. CI applies its documented fixes for
+    // the server, the database and the broker.
     "postrider/real doctor::obstacles::extended::",
     "postrider/real doctor::other_tools::extended::",
     // These tests start a Kubernetes API server. CI renders the chart.
     "postrider/real packaging::helm::extended::the_chart_installs",
     "postrider/real packaging::helm::rollout::",
-    // These tests crash the relay or the broker many times. CI kills a relay three times under load, and while it sends spilled events.
+    // These tests crash the relay or the broker many times. CI kills a relay three times under load. It also kills one that is
+    // sending spilled events.
     "postrider/faults relay::sigkill::extended::",
     "postrider/faults relay::crash_loop::extended::",
     "postrider/faults quarantine::crash_during_retry::",
@@ -186,7 +188,7 @@ const WEEKLY: &[&str] = &[
     "postrider/faults hosts::healthy::",
     "postrider/faults hosts::locks::",
     "postrider/faults hosts::takeover::extended::every_",
-    // These tests take the majority away from a RabbitMQ cluster. CI restarts, freezes and kills a single node.
+    // These tests leave a RabbitMQ cluster without a majority of its nodes. CI restarts, freezes and kills a single node.
     "postrider/faults rabbitmq::quorum_loss::",
     "testenv/extended cluster::",
     // This test downloads the servers as a user without root access does. CI runs that user's demo on the installed servers.

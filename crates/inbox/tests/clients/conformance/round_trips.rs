@@ -24,7 +24,7 @@ async fn count_for(messages: usize, env: &TestEnv, database: &Link, expected: us
     let prefix = |group: usize| format!("counted-{group}-");
     let (sender, counts) = mpsc::channel();
     let (mut next_group, mut requests) = (0, 0);
-    // The predicate only counts and never cuts.
+    // The predicate counts the requests. It always returns false, so the connection is never cut.
     let _armed = database.cut_inside_frame(Direction::ToServer, move |frame| {
         if String::from_utf8_lossy(&frame.payload).contains(&prefix(next_group)) {
             if next_group > 0 {

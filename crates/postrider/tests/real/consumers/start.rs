@@ -69,7 +69,7 @@ pub(super) async fn delete(queue: &Queue) -> Result<()> {
 
 /// Writes events of one aggregate under its lock. Each transaction gets its id `head_start` seconds before it takes the lock.
 ///
-/// The pause between the events grows, because `consumers start` must outrun the writers even on a slow machine.
+/// The pause between the events grows, so that `consumers start` can catch up with the writers even on a slow machine.
 pub(super) async fn write(env: &TestEnv, kind: &str, head_start: f64, is_writing: &Cell<bool>) -> Result<()> {
     let sql = env.scope.connect().await?;
     let began = std::time::Instant::now();
