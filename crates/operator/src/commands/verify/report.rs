@@ -271,7 +271,10 @@ fn describe_left_out(LeftOut { message_id, event_type, route }: &LeftOut, subjec
     let facts: Vec<_> = event_type.iter().map(|name| format!("type {name:?}")).chain(route.clone()).collect();
     let facts = if facts.is_empty() { String::new() } else { format!(" ({})", facts.join(", ")) };
     let (what, fix) = match subject.section {
-        Some(_) => ("its section or --type leaves", "compare the section with the queue's bindings"),
+        Some(_) => (
+            "its section or --type leaves",
+            "compare the section with the queue's bindings, unless you have removed their pattern from it",
+        ),
         None => (
             "the options leave",
             "correct --bind, --exchange or --type unless another run of verify covers them",

@@ -95,6 +95,10 @@ impl Record {
 
     fn note_takeover(&mut self, listed: &Listed) {
         if self.is_of_earlier_release() {
+            // A command also runs on a copy, so it keeps the sign that no relay has recorded this database.
+            if !listed.is_relay {
+                return;
+            }
             self.settings = None;
         }
         self.mapping = Some(listed.mapping.clone());

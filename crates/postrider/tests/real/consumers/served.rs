@@ -103,6 +103,11 @@ async fn staging_leaves_the_inbox_of_production_alone() -> Result<()> {
     for line in [CHANGING[0], CHANGING[2], CHANGING[3], "consumers apply"] {
         ensure!(expect(&original, line, 1).await?.1.contains("no relay is running"), "{line}");
     }
+    // A copy has no slot, and `recover` streams from the new one as a relay does.
+    production.execute(&format!("select pg_drop_replication_slot('{}')", production.name())).await?;
+    expect(&original, "recover", 0).await?;
+    production.wait_slot_free().await?;
+    ensure!(expect(&original, CHANGING[0], 1).await?.1.contains("no relay is running"));
     expect(&original, "identity keep --yes", 0).await?;
     expect(&original, "consumers apply", 0).await?;
 
