@@ -20,6 +20,10 @@ const INSERT: &str =
 const PREDATES_LINK: &str = "select from postrider.consumer c
     where slot = $1 and name = $2 and to_jsonb(c) -> 'predates_link' is distinct from 'false'";
 
+/// Unlike [`PREDATES_LINK`], this finds nothing if the column is missing.
+const HAS_UNLINKED: &str =
+    "select from postrider.consumer c where slot = $1 and to_jsonb(c) -> 'predates_link' = 'true'";
+
 /// An outbox whose events a consumer gets.
 #[derive(Clone, Debug)]
 pub struct ServedOutbox {
@@ -68,4 +72,16 @@ pub async fn record_link(outbox: &Admin, slot: &str, consumer: &str) -> Result<(
     let statement =
         "update postrider.consumer set predates_link = false where slot = $1 and name = $2 and predates_link";
     outbox.query("record the consumer", Operation::Operate, statement, &[slot, consumer]).await.map(drop)
+}
+
+/// Makes [`predates_link`] false for all consumers of a relay that has just been set up. Their records are left from a removed
+/// relay, for example in a copy of the database, so they do not show that their inboxes serve the new one.
+pub async fn require_links(outbox: &Admin, slot: &str) -> Result<(), Error> {
+    if has_own_table(outbox, "consumer").await?
+        && outbox.exists("read the consumers", Operation::Relay, HAS_UNLINKED, &[slot]).await?
+    {
+        let statement = "update postrider.consumer set predates_link = false where slot = $1";
+        outbox.execute("record the consumers", Operation::Relay, statement, slot).await?;
+    }
+    Ok(())
 }

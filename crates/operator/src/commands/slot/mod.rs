@@ -9,7 +9,7 @@ use std::process::ExitCode;
 
 use anyhow::bail;
 use postrider_config::{Config, ConfigError, build};
-use postrider_postgres::preflight::{self, Intent};
+use postrider_postgres::preflight::{self, Intent, served_outboxes};
 use postrider_postgres::{
     Admin, AdvanceTo, Error, Progress, Reason, Skipped, Slot, SlotOptions, Source, UnsentEvents, literal,
     marking, setup,
@@ -175,6 +175,7 @@ async fn create(config: &Config, name: &str, options: SlotOptions, json: bool) -
         existing_rows::record_late_arrivals(&admin, &target).await?;
     }
     if is_new {
+        served_outboxes::require_links(&admin, name).await?;
         marking::record_set_up(&admin, &target, Some(Skipped::Undecided)).await?;
     }
     if json {

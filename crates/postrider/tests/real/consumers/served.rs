@@ -16,6 +16,10 @@ const CHANGING: [&str; 6] = [
     "consumers start billing",
 ];
 
+fn drop_slot(env: &TestEnv) -> String {
+    format!("select pg_drop_replication_slot('{}')", env.name())
+}
+
 #[tokio::test]
 async fn staging_leaves_the_inbox_of_production_alone() -> Result<()> {
     let (production, staging, billing) = tokio::try_join!(
@@ -104,7 +108,8 @@ async fn staging_leaves_the_inbox_of_production_alone() -> Result<()> {
         ensure!(expect(&original, line, 1).await?.1.contains("no relay is running"), "{line}");
     }
     // A copy has no slot, and `recover` streams from the new one as a relay does.
-    production.execute(&format!("select pg_drop_replication_slot('{}')", production.name())).await?;
+    production.execute(&drop_slot(&production)).await?;
+    production.execute("select postrider.emit('order', '3', 'placed', '{}')").await?;
     expect(&original, "recover", 0).await?;
     production.wait_slot_free().await?;
     ensure!(expect(&original, CHANGING[0], 1).await?.1.contains("no relay is running"));
@@ -114,6 +119,17 @@ async fn staging_leaves_the_inbox_of_production_alone() -> Result<()> {
     // An outbox that 0.14.0 has set up needs no record, and a further one needs a confirmation.
     staging.execute("update postrider.consumer set predates_link = true").await?;
     expect(&other, erase, 0).await?;
+    // That does not hold for a relay that was set up again, as an earlier release did it for a copy.
+    for set_up in ["init --existing skip", "slot create"] {
+        staging.wait_slot_free().await?;
+        staging
+            .execute("update postrider.consumer set predates_link = true; truncate postrider.outbox")
+            .await?;
+        staging.execute(&drop_slot(&staging)).await?;
+        expect(&other, "slot forget --yes", 0).await?;
+        expect(&other, set_up, 0).await?;
+        ensure!(expect(&other, erase, 1).await?.1.contains("serves the outbox"), "{set_up}");
+    }
     staging.execute("delete from postrider.consumer").await?;
     expect(&other, erase, 1).await?;
     let (own_queue, _third) =
