@@ -8,7 +8,7 @@
 use anyhow::{Result, ensure};
 
 /// The tests that run alone.
-const EXCLUSIVE: [&str; 5] = [
+const EXCLUSIVE: [&str; 6] = [
     // These tests run about thirty consumers, and load each according to the speed that it had at the start. Beside other tests,
     // that speed changes, and the servers of those tests get too little CPU time to start.
     "inbox/clients conformance::catching_up::every_",
@@ -16,6 +16,7 @@ const EXCLUSIVE: [&str; 5] = [
     // long another consumer waits.
     "postrider/real consumers::start::simultaneous_starts",
     "postrider/real model::extended::consumers_are_started_and_edited",
+    "postrider/real model::extended::more_consumers_are_started_and_edited",
     // Replicas that get no CPU time for a few seconds unsubscribe at the same moment, and exceed this test's delivery limit.
     "inbox/clients conformance::all::an_outage_of_competing_replicas",
     // An unoptimised relay sends nine million headers within one of the harness's time limits.
