@@ -9,6 +9,7 @@ use std::process::ExitCode;
 
 use anyhow::bail;
 use postrider_config::{Config, ConfigError, build};
+use postrider_postgres::preflight::identity::Identity;
 use postrider_postgres::preflight::{self, Intent, served_outboxes};
 use postrider_postgres::{
     Admin, AdvanceTo, Error, Progress, Reason, Skipped, Slot, SlotOptions, Source, UnsentEvents, literal,
@@ -175,6 +176,10 @@ async fn create(config: &Config, name: &str, options: SlotOptions, json: bool) -
         existing_rows::record_late_arrivals(&admin, &target).await?;
     }
     if is_new {
+        // An inbox can record only an outbox that has an identity. The schema of an earlier release has no column for it.
+        if Identity::read(&admin, name).await?.is_recordable {
+            Identity::assign(&admin, name).await?;
+        }
         served_outboxes::require_links(&admin, name).await?;
         marking::record_set_up(&admin, &target, Some(Skipped::Undecided)).await?;
     }
