@@ -3,6 +3,7 @@
 use anyhow::{Context as _, Result, ensure};
 use testenv::Scope;
 use testenv::consumer::Queue;
+use testenv::relay::Program;
 
 use super::configured;
 use crate::support::{LIMIT, RelayProcess, TestEnv, command, expect};
@@ -18,6 +19,19 @@ const CHANGING: [&str; 6] = [
 
 fn drop_slot(env: &TestEnv) -> String {
     format!("select pg_drop_replication_slot('{}')", env.name())
+}
+
+/// Sets a relay of 0.14.0 up again, as that release's procedure for a copy does, and checks that `line` then refuses the inbox.
+async fn expect_refusal_after_a_new_set_up(env: &TestEnv, program: &Program, line: &str) -> Result<()> {
+    for set_up in ["init --existing skip", "slot create"] {
+        env.wait_slot_free().await?;
+        env.execute("update postrider.consumer set predates_link = true; truncate postrider.outbox").await?;
+        env.execute(&drop_slot(env)).await?;
+        expect(program, "slot forget --yes", 0).await?;
+        expect(program, set_up, 0).await?;
+        ensure!(expect(program, line, 1).await?.1.contains("serves the outbox"), "{set_up}");
+    }
+    Ok(())
 }
 
 #[tokio::test]
@@ -119,17 +133,7 @@ async fn staging_leaves_the_inbox_of_production_alone() -> Result<()> {
     // An outbox that 0.14.0 has set up needs no record, and a further one needs a confirmation.
     staging.execute("update postrider.consumer set predates_link = true").await?;
     expect(&other, erase, 0).await?;
-    // That does not hold for a relay that was set up again, as an earlier release did it for a copy.
-    for set_up in ["init --existing skip", "slot create"] {
-        staging.wait_slot_free().await?;
-        staging
-            .execute("update postrider.consumer set predates_link = true; truncate postrider.outbox")
-            .await?;
-        staging.execute(&drop_slot(&staging)).await?;
-        expect(&other, "slot forget --yes", 0).await?;
-        expect(&other, set_up, 0).await?;
-        ensure!(expect(&other, erase, 1).await?.1.contains("serves the outbox"), "{set_up}");
-    }
+    expect_refusal_after_a_new_set_up(&staging, &other, erase).await?;
     staging.execute("delete from postrider.consumer").await?;
     expect(&other, erase, 1).await?;
     let (own_queue, _third) =
