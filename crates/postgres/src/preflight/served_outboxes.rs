@@ -20,7 +20,7 @@ const INSERT: &str =
 const PREDATES_LINK: &str = "select from postrider.consumer c
     where slot = $1 and name = $2 and to_jsonb(c) -> 'predates_link' is distinct from 'false'";
 
-/// Unlike [`PREDATES_LINK`], this finds nothing if the column is missing.
+/// Finds the consumers of a relay that have `predates_link` set. It returns no row if the schema lacks that column.
 const HAS_UNLINKED: &str =
     "select from postrider.consumer c where slot = $1 and to_jsonb(c) -> 'predates_link' = 'true'";
 
@@ -74,8 +74,8 @@ pub async fn record_link(outbox: &Admin, slot: &str, consumer: &str) -> Result<(
     outbox.query("record the consumer", Operation::Operate, statement, &[slot, consumer]).await.map(drop)
 }
 
-/// Makes [`predates_link`] false for all consumers of a relay that has just been set up. Their records are left from a removed
-/// relay, for example in a copy of the database, so they do not show that their inboxes serve the new one.
+/// Makes [`predates_link`] false for all consumers of a relay that has just been set up. Their records belong to a relay that
+/// was removed, for example from a copy of the database. Their inboxes may therefore serve a different outbox.
 pub async fn require_links(outbox: &Admin, slot: &str) -> Result<(), Error> {
     if has_own_table(outbox, "consumer").await?
         && outbox.exists("read the consumers", Operation::Relay, HAS_UNLINKED, &[slot]).await?

@@ -152,7 +152,7 @@ const WEEKLY: &[&str] = &[
     "postrider/faults rabbitmq::close_codes::extended::",
     "postrider/faults rabbitmq::outages::extended::",
     "postrider/real connections::waiting::extended::",
-    // These tests start further clusters for each case. The first tier tests promotions, changed addresses, missing standbys and restores.
+    // Each of these tests starts its own PostgreSQL clusters. The first tier tests promotions, changed addresses, missing standbys and restores.
     // CI also tests a promotion with a standby relay, and `identity new` on a copied database.
     "postrider/real failover::addresses::extended::",
     "postrider/real failover::copies::extended::",
@@ -163,7 +163,7 @@ const WEEKLY: &[&str] = &[
     "postrider/real failover::upgrade::",
     "postrider/real polling::server_moves::extended::",
     "postrider/real recovery::restore::extended::",
-    // These tests run `doctor` on rare problems, and beside other replication tools and Pgpool-II. CI applies its documented fixes for
+    // These tests check `doctor` with rare problems, other replication tools and Pgpool-II. CI applies its documented fixes for
     // the server, the database and the broker.
     "postrider/real doctor::obstacles::extended::",
     "postrider/real doctor::other_tools::extended::",

@@ -95,7 +95,8 @@ impl Record {
 
     fn note_takeover(&mut self, listed: &Listed) {
         if self.is_of_earlier_release() {
-            // A command also runs on a copy, so it keeps the sign that no relay has recorded this database.
+            // The old `mapping` shows that no relay of this release has run in this database, which may therefore be a copy.
+            // Only a relay may replace it.
             if !listed.is_relay {
                 return;
             }

@@ -21,7 +21,8 @@ fn drop_slot(env: &TestEnv) -> String {
     format!("select pg_drop_replication_slot('{}')", env.name())
 }
 
-/// Sets a relay of 0.14.0 up again, as that release's procedure for a copy does, and checks that `line` then refuses the inbox.
+/// Removes the relay and sets it up again, as the manual of 0.14.0 recommends for a copy. Checks that the command `line` then
+/// refuses to use the inbox.
 async fn expect_refusal_after_a_new_set_up(env: &TestEnv, program: &Program, line: &str) -> Result<()> {
     for set_up in ["init --existing skip", "slot create"] {
         env.wait_slot_free().await?;
@@ -121,7 +122,8 @@ async fn staging_leaves_the_inbox_of_production_alone() -> Result<()> {
     for line in [CHANGING[0], CHANGING[2], CHANGING[3], "consumers apply"] {
         ensure!(expect(&original, line, 1).await?.1.contains("no relay is running"), "{line}");
     }
-    // A copy has no slot, and `recover` streams from the new one as a relay does.
+    // A restored dump has no slot. `recover` creates one, and opens a session if it has a row to send. That session must not
+    // count as a run of the relay.
     production.execute(&drop_slot(&production)).await?;
     production.execute("select postrider.emit('order', '3', 'placed', '{}')").await?;
     expect(&original, "recover", 0).await?;
