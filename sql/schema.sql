@@ -739,18 +739,15 @@ create table if not exists postrider.consumer (
     handled_until  timestamptz,                   -- when it handled the last of the pruned events, by its inbox's clock
     patterns   jsonb,                             -- for each pattern, the periods whose events it must have
     binding_owner text,                           -- the argument that marks this relay's bindings
-    predates_link boolean not null default false, -- release 0.14 has set it up, and its inbox does not record this outbox yet
     primary key (slot, name)
 );
 
 if exists (select from pg_class c where c.relnamespace = to_regnamespace('postrider') and c.relname = 'consumer'
-    and not array(select attname::text from pg_attribute where attrelid = c.oid) @> '{complete_until, handled_until, patterns, binding_owner, predates_link}') then
+    and not array(select attname::text from pg_attribute where attrelid = c.oid) @> '{complete_until, handled_until, patterns, binding_owner}') then
     step := 'columns of the table postrider.consumer';
     alter table postrider.consumer add column if not exists complete_until timestamptz,
         add column if not exists handled_until timestamptz,
         add column if not exists patterns jsonb, add column if not exists binding_owner text;
-    alter table postrider.consumer add column if not exists predates_link boolean not null default true;
-    alter table postrider.consumer alter predates_link set default false;
     -- Release 0.14.0 has one start for all patterns, which its commands can still move during the upgrade.
     update postrider.consumer c set patterns = (
         select jsonb_agg(jsonb_build_object('exchange', c.exchange, 'pattern', pattern, 'state', 'bound',
@@ -1421,7 +1418,7 @@ $$;
 comment on function postrider.emitted() is 'Returns the events in postrider.outbox, for an application''s tests.';
 
 -- Raise the version in each release that changes a file other than those of the inbox.
-create or replace function postrider.schema_version() returns integer language sql immutable as $$ select 18 $$;
+create or replace function postrider.schema_version() returns integer language sql immutable as $$ select 19 $$;
 comment on function postrider.schema_version() is
     'Returns the version of the objects in this schema, except those of the inbox.';
 

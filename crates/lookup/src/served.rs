@@ -28,21 +28,17 @@ pub async fn check(config: &Config, consumer: &Consumer, outbox: &Admin, inbox: 
     let (slot, name) = (&config.postgres.slot, &consumer.name);
     let identity = Identity::read(outbox, slot).await?;
     let served = served_outboxes::read(inbox, name).await?;
-    // Several outboxes can have shared the inbox before it had records, and each adds itself at its next `consumers apply`.
-    if served.is_empty()
-        || served.iter().any(|served| Some(&served.identity) == identity.id.as_ref())
-        || served_outboxes::predates_link(outbox, slot, name).await?
-    {
+    if served.is_empty() || served.iter().any(|served| Some(&served.identity) == identity.id.as_ref()) {
         return Ok(());
     }
     let describe = |it: &ServedOutbox| {
         format!("{} (the relay {} of the database {})", it.identity, it.relay, it.database)
     };
     let what = format!(
-        "the inbox of the consumer {name:?} in the database {} serves the outbox {}, but this outbox is {}",
+        "the inbox of the consumer {name:?} in the database {} serves the outbox {}, but this outbox {}",
         inbox.server().database(),
         served.iter().map(describe).collect::<Vec<_>>().join(" and "),
-        identity.id.as_deref().unwrap_or("not set up")
+        identity.id.map_or_else(|| "has no identity yet".to_owned(), |id| format!("is {id}"))
     );
     let why = format!(
         "if this is another installation, such as staging, give the consumer an inbox of its own. Only if that inbox is meant \
@@ -114,21 +110,18 @@ pub async fn record(
     else {
         return Ok(());
     };
-    if !served_outboxes::read(inbox, name).await?.iter().any(|served| served.identity == identity) {
-        let database = outbox.server().database().to_owned();
-        match served_outboxes::add(inbox, name, &ServedOutbox { identity, relay: slot.clone(), database })
-            .await
-        {
-            Ok(true) => {}
-            Err(Error::Stop(problem)) if problem.reason == Reason::Rights => {
-                notice(&format!(
-                    "the inbox of the consumer {name:?} does not record this outbox, because the login may not write to \
-                     postrider.inbox_outbox; run postrider consumers apply as the inbox's owner"
-                ));
-                return Ok(());
-            }
-            other => return other.map(drop),
-        }
+    if served_outboxes::read(inbox, name).await?.iter().any(|served| served.identity == identity) {
+        return Ok(());
     }
-    served_outboxes::record_link(outbox, slot, name).await
+    let database = outbox.server().database().to_owned();
+    match served_outboxes::add(inbox, name, &ServedOutbox { identity, relay: slot.clone(), database }).await {
+        Err(Error::Stop(problem)) if problem.reason == Reason::Rights => {
+            notice(&format!(
+                "the inbox of the consumer {name:?} does not record this outbox, because the login may not write to \
+                 postrider.inbox_outbox; run postrider consumers apply as the inbox's owner"
+            ));
+            Ok(())
+        }
+        result => result,
+    }
 }

@@ -15,7 +15,7 @@ use postrider_config::{Config, build};
 use postrider_lookup::broker::check_broker;
 use postrider_postgres::connect::roles::{CONSUMER, RoleNames};
 use postrider_postgres::preflight::identity::Identity;
-use postrider_postgres::preflight::{self, Intent, served_outboxes};
+use postrider_postgres::preflight::{self, Intent};
 use postrider_postgres::{Admin, Backfill, Planned, RelayTarget, Skipped, Source, marking, setup, source};
 use postrider_relay::RowFilter;
 use postrider_service::run::recovery::driver::Driver;
@@ -203,9 +203,6 @@ async fn install(
     summary.print_schema();
     preflight::start_counting_deletions(admin, target.slot()).await?;
     Identity::assign(admin, target.slot()).await?;
-    if plan.is_new() {
-        served_outboxes::require_links(admin, target.slot()).await?;
-    }
     if plan.expects_no_rows {
         existing_rows::record_late_arrivals(admin, target).await?;
     }

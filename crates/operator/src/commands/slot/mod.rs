@@ -10,7 +10,7 @@ use std::process::ExitCode;
 use anyhow::bail;
 use postrider_config::{Config, ConfigError, build};
 use postrider_postgres::preflight::identity::Identity;
-use postrider_postgres::preflight::{self, Intent, served_outboxes};
+use postrider_postgres::preflight::{self, Intent};
 use postrider_postgres::{
     Admin, AdvanceTo, Error, Progress, Reason, Skipped, Slot, SlotOptions, Source, UnsentEvents, literal,
     marking, setup,
@@ -180,7 +180,6 @@ async fn create(config: &Config, name: &str, options: SlotOptions, json: bool) -
         if Identity::read(&admin, name).await?.is_recordable {
             Identity::assign(&admin, name).await?;
         }
-        served_outboxes::require_links(&admin, name).await?;
         marking::record_set_up(&admin, &target, Some(Skipped::Undecided)).await?;
     }
     if json {

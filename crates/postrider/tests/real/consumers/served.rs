@@ -21,16 +21,32 @@ fn drop_slot(env: &TestEnv) -> String {
     format!("select pg_drop_replication_slot('{}')", env.name())
 }
 
-/// Removes the relay and sets it up again, as the manual of 0.14.0 recommends for a copy. Checks that the command `line` then
-/// refuses to use the inbox.
-async fn expect_refusal_after_a_new_set_up(env: &TestEnv, program: &Program, line: &str) -> Result<()> {
+/// Gives the table `postrider.consumer` the columns of 0.14.0. Checks that the command `line` refuses to use the inbox before and
+/// after the upgrade, and also if the relay is removed and set up again, as the manual of 0.14.0 recommends for a copy.
+async fn expect_refusal_during_an_upgrade(env: &TestEnv, program: &Program, line: &str) -> Result<()> {
+    const DOWNGRADE: &str = "do $$ declare name text; begin
+        for name in select attname from pg_attribute
+            where attrelid = 'postrider.consumer'::regclass and attnum > 11 and not attisdropped
+        loop execute format('alter table postrider.consumer drop column %I', name); end loop; end $$";
+    let expect_refusal = async |line: &str, step: &str| {
+        let output = command(program, line).await?;
+        ensure!(output.code == Some(1) && output.stderr.contains("serves the outbox"), "{step}: {output}");
+        Ok(())
+    };
+    assert_eq!(env.text("select string_agg(name, ' ') from postrider.consumer").await?, "billing");
+    env.execute(DOWNGRADE).await?;
+    expect_refusal(line, "before init").await?;
+    expect(program, "init", 0).await?;
+    expect_refusal(line, "after init").await?;
+    expect_refusal("consumers apply", "after init").await?;
     for set_up in ["init --existing skip", "slot create"] {
         env.wait_slot_free().await?;
-        env.execute("update postrider.consumer set predates_link = true; truncate postrider.outbox").await?;
+        env.execute(&format!("{DOWNGRADE}; truncate postrider.outbox")).await?;
         env.execute(&drop_slot(env)).await?;
-        expect(program, "slot forget --yes", 0).await?;
-        expect(program, set_up, 0).await?;
-        ensure!(expect(program, line, 1).await?.1.contains("serves the outbox"), "{set_up}");
+        for step in ["slot forget --yes", set_up, "init"] {
+            expect(program, step, 0).await?;
+        }
+        expect_refusal(line, set_up).await?;
     }
     Ok(())
 }
@@ -111,7 +127,7 @@ async fn staging_leaves_the_inbox_of_production_alone() -> Result<()> {
 
     // A relay of 0.14.0 does not record its database, so only a running one shows that this is the original.
     let earlier = r#"update postrider.relay set coverage = coverage - 'settings' || '{"mapping": "hash"}';
-        update postrider.consumer set binding_owner = null, predates_link = true"#;
+        update postrider.consumer set binding_owner = null"#;
     let mut relay = production.start_relay().await?;
     production.wait_acknowledged().await?;
     production.execute(earlier).await?;
@@ -132,10 +148,8 @@ async fn staging_leaves_the_inbox_of_production_alone() -> Result<()> {
     expect(&original, "identity keep --yes", 0).await?;
     expect(&original, "consumers apply", 0).await?;
 
-    // An outbox that 0.14.0 has set up needs no record, and a further one needs a confirmation.
-    staging.execute("update postrider.consumer set predates_link = true").await?;
-    expect(&other, erase, 0).await?;
-    expect_refusal_after_a_new_set_up(&staging, &other, erase).await?;
+    // A further outbox needs a confirmation, even if 0.14.0 has set it up.
+    expect_refusal_during_an_upgrade(&staging, &other, erase).await?;
     staging.execute("delete from postrider.consumer").await?;
     expect(&other, erase, 1).await?;
     let (own_queue, _third) =
