@@ -31,13 +31,10 @@ pub async fn check(config: &Config, consumer: &Consumer, outbox: &Admin, inbox: 
     if served.is_empty() || served.iter().any(|served| Some(&served.identity) == identity.id.as_ref()) {
         return Ok(());
     }
-    let describe = |it: &ServedOutbox| {
-        format!("{} (the relay {} of the database {})", it.identity, it.relay, it.database)
-    };
     let what = format!(
         "the inbox of the consumer {name:?} in the database {} serves the outbox {}, but this outbox {}",
         inbox.server().database(),
-        served.iter().map(describe).collect::<Vec<_>>().join(" and "),
+        describe(&served),
         identity.id.map_or_else(|| "has no identity yet".to_owned(), |id| format!("is {id}"))
     );
     let why = format!(
@@ -45,6 +42,13 @@ pub async fn check(config: &Config, consumer: &Consumer, outbox: &Admin, inbox: 
          to serve this outbox too, run postrider consumers apply --accept-difference {KEY}"
     );
     Err(FatalProblem::new(Reason::Consumers, what, why).into())
+}
+
+fn describe(served: &[ServedOutbox]) -> String {
+    let one = |it: &ServedOutbox| {
+        format!("{} (the relay {} of the database {})", it.identity, it.relay, it.database)
+    };
+    served.iter().map(one).collect::<Vec<_>>().join(" and ")
 }
 
 /// Fails if the outbox may be a copy that was given the original's broker. Call it in addition to [`check`] before changing an
@@ -110,18 +114,22 @@ pub async fn record(
     else {
         return Ok(());
     };
-    if served_outboxes::read(inbox, name).await?.iter().any(|served| served.identity == identity) {
+    let served = served_outboxes::read(inbox, name).await?;
+    if served.iter().any(|served| served.identity == identity) {
         return Ok(());
     }
     let database = outbox.server().database().to_owned();
     match served_outboxes::add(inbox, name, &ServedOutbox { identity, relay: slot.clone(), database }).await {
-        Err(Error::Stop(problem)) if problem.reason == Reason::Rights => {
-            notice(&format!(
-                "the inbox of the consumer {name:?} does not record this outbox, because the login may not write to \
-                 postrider.inbox_outbox; run postrider consumers apply as the inbox's owner"
-            ));
-            Ok(())
-        }
-        result => result,
+        Ok(()) if served.is_empty() => {}
+        Ok(()) => notice(&format!(
+            "the inbox of the consumer {name:?} now serves this outbox in addition to {}",
+            describe(&served)
+        )),
+        Err(Error::Stop(problem)) if problem.reason == Reason::Rights => notice(&format!(
+            "the inbox of the consumer {name:?} does not record this outbox, because the login may not write to \
+             postrider.inbox_outbox; run postrider consumers apply as the inbox's owner"
+        )),
+        Err(error) => return Err(error),
     }
+    Ok(())
 }

@@ -154,7 +154,8 @@ async fn staging_leaves_the_inbox_of_production_alone() -> Result<()> {
     expect(&other, erase, 1).await?;
     let (own_queue, _third) =
         configured(&staging.admin, &file.replace(&queue, &staging.scope.named("billing")))?;
-    expect(&own_queue, "consumers apply --accept-difference consumer.inbox", 0).await?;
+    let (_, notices) = expect(&own_queue, "consumers apply --accept-difference consumer.inbox", 0).await?;
+    ensure!(notices.contains("now serves this outbox in addition to"), "{notices}");
     for (program, env) in [(&original, &production), (&own_queue, &staging)] {
         expect(program, erase, 0).await?;
         for suffix in ["", ".parked"] {
