@@ -141,4 +141,6 @@ fn drop_completes_an_unrouted_event_without_delaying_its_aggregate() {
     let snapshot = env.relay.snapshot(env.now());
     assert_eq!((snapshot.counters.unrouted, snapshot.in_flight_events, env.table.rows.len()), (2, 0, 0));
     assert!(snapshot.counters.retried.is_empty());
+    let logged = env.notices.iter().filter(|notice| matches!(notice, Notice::DroppedRoute { .. }));
+    assert_eq!(logged.count(), 1, "the route is logged once");
 }
