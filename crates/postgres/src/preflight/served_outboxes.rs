@@ -41,11 +41,8 @@ pub async fn read(inbox: &Admin, consumer: &str) -> Result<Vec<ServedOutbox>, Er
     Ok(rows.iter().map(outbox).collect())
 }
 
-/// Adds an outbox to the inbox's record. It does nothing if the inbox is too old for that.
+/// Adds an outbox to the inbox's record. Requires the current schema of the inbox.
 pub async fn add(inbox: &Admin, consumer: &str, outbox: &ServedOutbox) -> Result<(), Error> {
-    if !has_own_table(inbox, "inbox_outbox").await? {
-        return Ok(());
-    }
     let parameters = [consumer, &outbox.identity, &outbox.relay, &outbox.database];
     inbox.query("record the outbox in the inbox", Operation::ChangeInbox, INSERT, &parameters).await.map(drop)
 }

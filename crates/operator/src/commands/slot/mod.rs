@@ -176,7 +176,7 @@ async fn create(config: &Config, name: &str, options: SlotOptions, json: bool) -
         existing_rows::record_late_arrivals(&admin, &target).await?;
     }
     if is_new {
-        // An inbox can record only an outbox that has an identity. The schema of 0.14.0 cannot store an identity.
+        // `consumers apply` needs the identity to record this outbox in an inbox. Older schemas have no column for it.
         if Identity::read(&admin, name).await?.is_recordable {
             Identity::assign(&admin, name).await?;
         }

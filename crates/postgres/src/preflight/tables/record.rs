@@ -95,8 +95,8 @@ impl Record {
 
     fn note_takeover(&mut self, listed: &Listed) {
         if self.is_of_earlier_release() {
-            // The old `mapping` shows that no relay of this release has run in this database, which may therefore be a copy.
-            // Only a relay may replace it.
+            // Only a relay replaces the `mapping` of an earlier release. While that value remains, the commands assume that
+            // this database may be a copy.
             if !listed.is_relay {
                 return;
             }

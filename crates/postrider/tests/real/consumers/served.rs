@@ -21,9 +21,10 @@ fn drop_slot(env: &TestEnv) -> String {
     format!("select pg_drop_replication_slot('{}')", env.name())
 }
 
-/// Gives the table `postrider.consumer` the columns of 0.14.0. Checks that the command `line` refuses to use the inbox before and
-/// after the upgrade, and also if the relay is removed and set up again, as the manual of 0.14.0 recommends for a copy.
+/// Checks that the command `line` refuses another outbox's inbox during an upgrade from 0.14.0. The check is repeated after the
+/// relay has been removed and set up again, which is how a copy was prepared with that release.
 async fn expect_refusal_during_an_upgrade(env: &TestEnv, program: &Program, line: &str) -> Result<()> {
+    // Leaves `postrider.consumer` with the eleven columns that it has in 0.14.0.
     const DOWNGRADE: &str = "do $$ declare name text; begin
         for name in select attname from pg_attribute
             where attrelid = 'postrider.consumer'::regclass and attnum > 11 and not attisdropped
@@ -148,7 +149,7 @@ async fn staging_leaves_the_inbox_of_production_alone() -> Result<()> {
     expect(&original, "identity keep --yes", 0).await?;
     expect(&original, "consumers apply", 0).await?;
 
-    // A further outbox needs a confirmation, even if 0.14.0 has set it up.
+    // A second outbox needs `--accept-difference` to use the inbox, even if it was set up with 0.14.0.
     expect_refusal_during_an_upgrade(&staging, &other, erase).await?;
     staging.execute("delete from postrider.consumer").await?;
     expect(&other, erase, 1).await?;
